@@ -1,4 +1,4 @@
-"""Debian containers with systemd, for scripts/try-adopt, try-boot and try-migrate-systemd.
+"""Debian containers with systemd, for scripts/try-adopt, try-boot and others.
 
 Host `n` has the address 10.0.0.n. The hosts reach only each other and the script.
 """
@@ -20,6 +20,7 @@ REPOSITORY = Path(__file__).resolve().parent.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR") or REPOSITORY / "target").resolve()
 # The packages that a host can install without a network.
 DOWNLOADED = ["nginx", "haproxy", "systemd-resolved", "dnsmasq", "unbound", "dns-root-data"]
+DOWNLOADED += ["bind9-dnsutils", "curl", "postgresql", "postgresql-client", "sudo"]
 # The variables of each command on a host.
 environment = ["PATH=/usr/local/bin:/usr/sbin:/usr/bin", "DEBIAN_FRONTEND=noninteractive"]
 parents: dict[int, subprocess.Popen[bytes]] = {}
@@ -93,7 +94,7 @@ def power_off(n: int, cgroup: Path) -> None:
 
 def debian() -> Path:
     """The files that all hosts begin with. The first run downloads them."""
-    base = TARGET / "debian-hosts-1"
+    base = TARGET / "debian-hosts-2"
     if not base.exists():
         part = base.with_suffix(".part")
         TARGET.mkdir(parents=True, exist_ok=True)

@@ -261,6 +261,7 @@ impl Agent {
         if is_enrolled && let Some(dir) = dir.clone() {
             tasks.push(enrollment::enforce_from_start(&handle, dir.clone()));
             if config.role.is_server() {
+                tasks.push(enrollment::follow_federation(&handle, dir.clone()));
                 tasks.push(enrollment::follow_adoption(&handle, dir.clone(), reach));
             }
             tasks.push(enrollment::remember_servers(&handle, dir).await);

@@ -5,6 +5,7 @@
 //! - `acl_replica` is an agent's copy of the ACLs.
 //! - `acl_state` knows who has which rights.
 //! - `bindings` has what the servers have signed for each host.
+//! - `elsewhere` has the service certificates that other datacenters have revoked.
 //! - `enforcement` has the switch by which servers hold hosts to their policies.
 //! - `initial` remembers which initial management tokens were created.
 //! - `sender` says which agent has sent a request.
@@ -20,6 +21,8 @@ mod acl_replica;
 mod acl_state;
 pub(crate) mod bindings;
 mod caller;
+#[doc(hidden)]
+pub mod elsewhere;
 pub(crate) mod enforcement;
 pub(crate) mod initial;
 pub(crate) mod records;

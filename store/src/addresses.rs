@@ -25,6 +25,19 @@ pub fn usual(name: &str) -> Ipv4Addr {
     candidates(name).next().unwrap_or(Ipv4Addr::UNSPECIFIED)
 }
 
+/// The name under which a service of another datacenter gets its virtual IP in this datacenter. No
+/// local service in the mesh has such a name, because a certificate cannot name it.
+#[doc(hidden)]
+pub fn remote_name(datacenter: &str, service: &str) -> String {
+    format!("{datacenter}/{service}")
+}
+
+/// The datacenter and the service in a [`remote_name`].
+#[doc(hidden)]
+pub fn split_remote(name: &str) -> Option<(&str, &str)> {
+    name.split_once('/')
+}
+
 /// The virtual IPs that the leader has assigned to services. Service names are in lower case.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses {

@@ -12,6 +12,7 @@
 //! - `routes` has the table of requests, and answers them.
 //! - `route` says what the columns of that table mean.
 //! - `journal` says who has changed what, and undoes changes.
+//! - `federation` enrolls and removes datacenters.
 //! - `primary` copies tokens, policies and roles to other datacenters.
 //! - `oidc` lets people log in at an OIDC provider.
 //! - `login` exchanges a bearer token of another system for an ACL token.
@@ -30,6 +31,7 @@
 //! - `config` has the config entries.
 //! - `intention` has the rules for who may connect to whom.
 //! - `ca` signs certificates for services.
+//! - `elsewhere` stores the revocations of other datacenters.
 //! - `address` gives services virtual IPs.
 //! - `acme` has the accounts of ACME clients.
 //! - `external` writes and lists external nodes.
@@ -48,7 +50,9 @@ pub(crate) mod binding;
 pub(crate) mod ca;
 pub(crate) mod config;
 mod cost;
+mod elsewhere;
 mod external;
+mod federation;
 mod grants;
 mod hosts;
 pub(crate) mod intention;
@@ -80,6 +84,7 @@ pub use crate::state::own::HOSTS;
 pub use ca::WITH_PRIVATE_KEY;
 pub use config::check_entry;
 pub(crate) use cost::{cost, estimate_visits_records};
+pub(crate) use federation::keep_removed;
 pub(crate) use hosts::{
     bind::amend,
     displace::displace,

@@ -13,12 +13,12 @@ use crate::{
     support::{Agent, Lab, binary, eventually, lab, until},
 };
 
-const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
-const ROOT: &str = "5e1d2c58-93a1-4b0e-8c57-2f6a1d7b9e30";
+pub(super) const KEY: &str = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=";
+pub(super) const ROOT: &str = "5e1d2c58-93a1-4b0e-8c57-2f6a1d7b9e30";
 const NO_KEY: &str = "ThisClusterHasNoGossipKeyAsOfYet";
 
 /// Starts the agent of the host 127.0.0.`n` with settings that an operator has written.
-fn by_hand(host: &Host<'_>, name: &str, n: u8, settings: &str) -> Agent {
+pub(super) fn by_hand(host: &Host<'_>, name: &str, n: u8, settings: &str) -> Agent {
     let data = host.dir.join("data");
     let common = format!(
         "node_name = {name:?}\nbind_addr = \"127.0.0.{n}\"\ndata_dir = {data:?}\n\
@@ -34,27 +34,27 @@ fn servers(count: usize) -> String {
 }
 
 /// Runs `adopt`, and returns the command for the other servers.
-fn adopt(host: &Host<'_>, flags: &str) -> String {
+pub(super) fn adopt(host: &Host<'_>, flags: &str) -> String {
     let said = host.ok(&format!("adopt -yes {flags}"));
     let join = said.lines().find_map(|line| line.trim().strip_prefix("sudo quorate "));
     join.unwrap_or_default().to_owned()
 }
 
 /// Runs a command once, which must succeed.
-fn once(host: &Host<'_>, line: &str) -> String {
+pub(super) fn once(host: &Host<'_>, line: &str) -> String {
     let output = host.run(line);
     assert_eq!(output.code, Some(0), "{line}: {output:?}");
     output.stdout
 }
 
-fn shows(host: &Host<'_>, text: &str) {
+pub(super) fn shows(host: &Host<'_>, text: &str) {
     until(text, SOON, || {
         let output = host.run("hosts");
         if output.stdout.contains(text) { Ok(()) } else { Err(format!("{output:?}")) }
     });
 }
 
-fn is_done(host: &Host<'_>) {
+pub(super) fn is_done(host: &Host<'_>) {
     until("the adoption is done", 2 * SOON, || {
         let said = host.ok("hosts");
         if said.contains("Adoption") { Err(said) } else { Ok(()) }
@@ -85,7 +85,7 @@ fn serving(agent: &Agent, command: impl FnOnce() -> String) -> String {
     })
 }
 
-fn has_no_fault(host: &Host<'_>) {
+pub(super) fn has_no_fault(host: &Host<'_>) {
     until("doctor finds no fault", SOON, || {
         let output = host.run("doctor");
         let is_clean = output.code == Some(0) && !output.stdout.contains("adoption");

@@ -14,7 +14,7 @@ use crate::{
 };
 
 pub(super) const LAN: &str = "serf/local.keyring";
-const WAN: &str = "wan/serf/local.keyring";
+pub(super) const WAN: &str = "wan/serf/local.keyring";
 
 pub(super) fn keys(host: &Host<'_>, file: &str) -> Vec<String> {
     let path = host.dir.join("data").join(file);

@@ -1,8 +1,10 @@
 //! Clusters from `init` or `adopt`, and the life of their hosts.
 
+mod across_datacenters;
 mod adoption;
 mod compromised;
 mod confined;
+pub(crate) mod datacenters;
 mod dead_ends;
 mod enforcement;
 mod forwarding;

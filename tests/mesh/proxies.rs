@@ -23,7 +23,7 @@ pub(crate) const SOON: Duration = Duration::from_secs(30);
 const DAY: Duration = Duration::from_hours(24);
 
 /// A service that sends everything back, until the other side ends.
-fn echo(at: &str) {
+pub(crate) fn echo(at: &str) {
     let listener = TcpListener::bind(at).unwrap();
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {

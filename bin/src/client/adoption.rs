@@ -32,7 +32,7 @@ pub(crate) struct Survey {
     pub(crate) domain: String,
     pub(crate) is_server: bool,
     pub(crate) has_acls: bool,
-    pub(crate) is_federated: bool,
+    is_federated: bool,
     /// Whether the token has hidden members.
     pub(crate) is_filtered: bool,
     has_key: bool,
@@ -146,6 +146,11 @@ impl Survey {
         let down = BTreeSet::from_iter(down.map(|m| m.name.clone()));
         if !down.is_empty() {
             text += &format!("These hosts are not running, and must join, too: {}.\n", list(&down));
+        }
+        if self.is_federated {
+            text += "The adoption ends only once all datacenters are adopted, and linked with \
+                     'quorate invite -datacenter'.\nEach secondary one needs primary_datacenter \
+                     for that.\n";
         }
         text + "You can abort until the last server has joined.\n"
     }

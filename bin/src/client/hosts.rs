@@ -1,5 +1,6 @@
 //! `hosts` and `force-leave -evict`: list and remove the hosts of a cluster from `init`.
 
+pub(crate) mod datacenters;
 mod invitation;
 mod limit;
 mod list;
@@ -36,7 +37,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(p: &Parsed, client: &Client) -> CommandResult {
     let nodes = p.many("limit");
     let edits = ["node", "allow", "remove"].iter().any(|flag| !p.many(flag).is_empty());
-    match (edits, p.switch("enforce"), &nodes[..], p.is_on("limit-all"), p.one("format")) {
+    let mode = (edits, p.switch("enforce"), &nodes[..], p.is_on("limit-all"), p.one("format"));
+    if let Some(name) = p.one("remove-datacenter") {
+        return match mode {
+            (false, None, [], false, None) => datacenters::remove(p, client, name).await,
+            _ => p.wrong_usage("-remove-datacenter takes no other flag of this command but -yes."),
+        };
+    }
+    match mode {
         (false, None, [], false, _) => show(p, client).await,
         (true, None, [], false, None) => list::edit(p, client).await,
         (false, Some(is_on), [], false, None) => enforcement::enforce(p, client, is_on).await,
@@ -98,7 +106,8 @@ async fn show(p: &Parsed, client: &Client) -> CommandResult {
     if !adopting.is_empty() {
         return Ok(output::print(&format!("{}\n{adopting}", table(&rows))));
     }
-    let code = output::print(&(table(&rows) + &progress(&rotation)));
+    let federation = datacenters::describe(client).await;
+    let code = output::print(&(table(&rows) + &federation + &progress(&rotation)));
     enforcement::remind(client).await;
     Ok(code)
 }

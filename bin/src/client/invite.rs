@@ -18,7 +18,9 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let wrong = |what: &str| p.wrong_usage(what);
     let format = p.one("format").unwrap_or("pretty");
     let has_terms = p.switch("server").is_some()
-        || ["uses", "ttl", "service", "address"].iter().any(|flag| !p.many(flag).is_empty());
+        || ["uses", "ttl", "service", "address", "datacenter"]
+            .iter()
+            .any(|flag| !p.many(flag).is_empty());
     let done = match (p.is_on("list"), p.one("revoke"), format) {
         (false, None, "pretty" | "json" | "token") => {
             create(client, &terms(p).or_else(|e| p.wrong_usage(&e.to_string()))?, format).await
@@ -46,33 +48,51 @@ fn terms(p: &Parsed) -> CommandResult<Value> {
         count => count.parse::<u32>().map(i64::from),
     };
     let ttl = p.one("ttl").map(text::duration).transpose().context("-ttl")?;
-    Ok(json!({
+    let mut terms = json!({
         "Server": p.is_on("server"),
         "Uses": uses.map_err(|_| "-uses must be a number, or unlimited.")?,
         "TTL": ttl.map(|ttl| format!("{}ms", ttl.as_millis())),
         "Services": p.many("service"),
         "Addresses": p.many("address"),
-    }))
+    });
+    if let Some(name) = p.one("datacenter") {
+        terms["Datacenter"] = json!(name);
+    }
+    Ok(terms)
 }
 
 /// The ID, role, status, uses left, expiry and services.
 fn row(invitation: &Value) -> [String; 6] {
     let text = |field: &str| invitation[field].as_str().unwrap_or_default().to_owned();
-    let role = if invitation["Server"] == true { "server" } else { "client" };
+    let role = match invitation["Datacenter"].as_str() {
+        Some(name) => format!("datacenter {name}"),
+        None if invitation["Server"] == true => "server".into(),
+        None => "client".into(),
+    };
     let uses = invitation["UsesLeft"].as_u64().map_or("unlimited".into(), |n| n.to_string());
     let named = invitation["Services"].as_array().into_iter().flatten().filter_map(Value::as_str);
     let services = Some(named.collect::<Vec<_>>().join(",")).filter(|all| !all.is_empty());
     let services = services.unwrap_or("all".into());
-    [text("ID"), role.into(), text("Status"), uses, text("ExpirationTime"), services]
+    [text("ID"), role, text("Status"), uses, text("ExpirationTime"), services]
 }
 
 async fn create(client: &Client, terms: &Value, format: &str) -> Result<String, HttpError> {
     let new: Value = serde_json::from_slice(&client.put(PATH, terms.to_string()).await?)?;
+    if terms["Datacenter"].is_string() && new["Datacenter"].is_null() {
+        // Version 0.7 ignores the field, and nobody will see the token of its invitation for hosts.
+        let body = "a server is too old to invite a datacenter; upgrade it".into();
+        return Err(HttpError::Status { code: 501, body });
+    }
     let ([id, role, _, uses, expiry, _], token) = (row(&new), new["Token"].as_str().unwrap_or(""));
     let (plural, each) = if uses == "1" { ("", "the") } else { ("s", "each") };
     Ok(match format {
         "json" => format!("{new:#}\n"),
         "token" => format!("{token}\n"),
+        _ if new["Datacenter"].is_string() => format!(
+            "Invitation {id} admits the {role} until {expiry}.\nKeep it secret, because it gives \
+             all global tokens. Run this on the first server there:\n\n  \
+             sudo quorate join {token}\n"
+        ),
         _ => format!(
             "Invitation {id} admits {uses} {role}{plural} until {expiry}.\nKeep it secret. Run \
              this on {each} new host:\n\n  sudo quorate join {token}\n"

@@ -42,7 +42,7 @@ mod event;
 mod firewall;
 mod hidden;
 mod history;
-mod hosts;
+pub(crate) mod hosts;
 pub(crate) mod http;
 mod impact;
 mod import;

@@ -184,12 +184,16 @@ async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     // Only the agent knows the service behind a prepared query, or behind a name with many dots.
     let traced = cx.trace.map(|trace| trace.service.as_str()).filter(|name| !name.is_empty());
     let has_fault = cx.trace.and_then(path::name_fault).is_some();
-    let wanted = match (DnsName::parse(name, &known), traced) {
+    let mut wanted = match (DnsName::parse(name, &known), traced) {
         (Some(parsed), Some(name)) if has_fault || parsed.name.eq_ignore_ascii_case(name) => parsed,
         (_, Some(name)) => DnsName { name, ..DnsName::default() },
         (Some(parsed), None) => parsed,
         (None, None) => return answer,
     };
+    // Only the agent knows its domains, and all spellings of a datacenter.
+    if let Some(datacenter) = cx.trace.and_then(|trace| trace.datacenter.as_deref()) {
+        wanted.datacenter = Some(datacenter);
+    }
     if let Some(datacenter) = wanted.datacenter
         && !known.is_empty()
         && !known.iter().any(|known| known.eq_ignore_ascii_case(datacenter))

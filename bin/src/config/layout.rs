@@ -52,8 +52,8 @@ pub(crate) const MACHINE: &str = "cluster/machine";
 /// them.
 pub(crate) const NEW_HOST_TOKEN: &str = "cluster/host-token.new";
 pub(crate) const NEW_MANAGEMENT_TOKEN: &str = "cluster/management-token.new";
-/// The agent CA with its private key, from its creation by `quorate adopt` until the settings have
-/// it.
+/// The agent CA with its private key, from its creation by `adopt` or `join` until the settings
+/// have it.
 pub(crate) const NEW_CA: &str = "cluster/ca.new";
 /// A marker that exists until the agent and the proxy have restarted with new secrets.
 pub(crate) const RESTART_PENDING: &str = "cluster/restart-pending";

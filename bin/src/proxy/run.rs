@@ -106,8 +106,9 @@ async fn serve(
     let shared = Arc::new(Dispatcher::new(Arc::clone(&proxy), destinations, callers, threads)?);
     let (ports, changes) = watch::channel(None);
     let each = |setup: Result<FullSetup, &str>| match setup {
-        Ok(FullSetup { setup, revoked }) => {
+        Ok(FullSetup { setup, revoked, elsewhere }) => {
             proxy.set_revoked(revoked);
+            proxy.set_revoked_elsewhere(elsewhere);
             ports.send_replace(Some(take(setup, &options, &proxy)));
         }
         Err(why) => proxy.set_problem(why),

@@ -19,6 +19,7 @@ use store::manage::ops::{AdoptionSecrets, Phase, authority_from};
 
 use super::{
     adopted::{self, Membership},
+    datacenter::own_records,
     error::{Result, SetupError},
     init::create_ca,
     site::{Site, file_error},
@@ -27,6 +28,7 @@ use crate::{
     cli::{confirm, parse::Parsed},
     client::{
         adoption::{self, Survey},
+        hosts::datacenters::overview,
         http::{Client, HttpError},
         options,
     },
@@ -139,10 +141,14 @@ async fn begin(
 ) -> Result<Authority> {
     adopted::check_moved(site)?;
     site.check_group()?;
-    if cluster.is_federated {
-        return refuse("a cluster with other datacenters cannot be adopted");
-    } else if cluster.is_filtered {
+    if cluster.is_filtered {
         return refuse("this needs a management token; add -token");
+    }
+    let own = overview(client).await?;
+    if let Some(primary) = &own.primary
+        && own.has_own_records
+    {
+        return refuse(own_records(&own.datacenter, primary));
     }
     adopted::name_host(site, &cluster.node, &cluster.datacenter, &cluster.domain)?;
     if cluster.adoption.is_none() {

@@ -248,7 +248,7 @@ pub(super) fn write(site: &Site, member: &Membership<'_>) -> Result {
     site.write(SETTINGS, &settings)
 }
 
-async fn wait(is_done: impl Fn() -> bool, what: &str) -> Result {
+pub(super) async fn wait(is_done: impl Fn() -> bool, what: &str) -> Result {
     let end = Instant::now() + AGENT_TIMEOUT;
     while !is_done() {
         if Instant::now() >= end {

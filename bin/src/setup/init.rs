@@ -45,8 +45,9 @@ const NO_UNDO: &str = "Undo will be off, as in the cluster of the snapshot. To t
     'sudo quorate operator journal -keep-values', with -exclude for each prefix with secrets.\n";
 /// A new gossip key keeps the former servers out, and other datacenters with them.
 const NEW_KEY: &str = "The restored cluster has a new gossip key. If it was federated, the other \
-    datacenters are cut off until you give them that key with 'quorate keyring', and run 'quorate \
-    join -wan' there (docs/reference/federation.md).\n";
+    datacenters are cut off until you link them again with 'quorate invite -datacenter' in the \
+    primary and 'quorate join'. Those that were set up by hand need the key \
+    (docs/reference/federation.md).\n";
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let reader = SnapshotReader::from_flags(p).map_err(SetupError::Invalid)?;
@@ -67,7 +68,8 @@ pub(super) async fn run(p: &Parsed) -> Result {
     } else {
         site.check_unused(true).map_err(|e| point_to_adoption(&site, e))?;
         check_agent_stopped(&site.dir).await?;
-        let is_enforced = create(&mut site, snapshot, &reader, p.switch("enforce")).await?;
+        let restored = snapshot.map(|path| (path, &reader));
+        let is_enforced = create(&mut site, restored, p.switch("enforce"), None).await?;
         print(&format!(
             "Created a cluster with gossip encryption, TLS, ACLs and hourly snapshots.\n  \
              Settings:          {}\n  Management token:  {}\n",
@@ -143,12 +145,13 @@ struct Heritage {
     keeps_values: bool,
 }
 
-/// Writes the files of the first server. Returns whether its cluster will enforce host policies.
-async fn create(
+/// Writes the files of the first server, with the agent CA of the `snapshot`, with `ca`, or with a
+/// new one. Returns whether its cluster will enforce host policies.
+pub(super) async fn create(
     site: &mut Site,
-    snapshot: Option<&Path>,
-    reader: &SnapshotReader,
+    snapshot: Option<(&Path, &SnapshotReader)>,
     enforce: Option<bool>,
+    ca: Option<Authority>,
 ) -> Result<bool> {
     if site.state() == LocalState::Admitted {
         let path = site.dir.join(SERVERS);
@@ -156,8 +159,11 @@ async fn create(
         return Err(SetupError::Invalid(why));
     }
     let Heritage { mut cas, first_ca, is_enforced, keeps_values } = match snapshot {
-        Some(path) => read_snapshot(site, path, reader)?,
-        None => Heritage { cas: Vec::new(), first_ca: None, is_enforced: true, keeps_values: true },
+        Some((path, reader)) => read_snapshot(site, path, reader)?,
+        None => {
+            let cas = Vec::from_iter(ca);
+            Heritage { cas, first_ca: None, is_enforced: true, keeps_values: true }
+        }
     };
     let is_enforced = enforce.unwrap_or(is_enforced);
     let agent = site.plan()?.agent;

@@ -29,6 +29,7 @@ use tokio::time::sleep;
 
 use super::{
     adopted::{self, report_list},
+    datacenter,
     error::{Result, SetupError},
     lost_settings, machine, reset,
     service::{Rewritten, Service, check_agent_stopped, stop_former_proxy},
@@ -68,6 +69,9 @@ enum Arrival {
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let invitation = read_invitation(p)?;
+    if let Some(name) = &invitation.datacenter {
+        return datacenter::join(p, &invitation, name).await;
+    }
     match set_up(p, &invitation).await {
         // Only files that stand in the way are moved, so a repeated command keeps the new ones.
         Err(SetupError::InUse { what, .. }) if p.is_on("reset") => {

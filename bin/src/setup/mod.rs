@@ -7,7 +7,9 @@
 //! A module uses only those below it in this list:
 //!
 //! - `adopt` begins or aborts the adoption of a running cluster.
-//! - `init` creates a cluster, and `join` redeems an invitation.
+//! - `join` redeems an invitation.
+//! - `datacenter` creates or links a secondary datacenter.
+//! - `init` creates a cluster.
 //! - `adopted` enrolls a host that keeps its settings and its data.
 //! - `lost_settings` recognizes a host whose settings are gone.
 //! - `reset` moves the files of a former host away.
@@ -19,6 +21,7 @@
 
 mod adopt;
 mod adopted;
+mod datacenter;
 mod error;
 mod init;
 mod join;

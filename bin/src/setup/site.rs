@@ -466,6 +466,12 @@ impl Site {
         Ok(layout::write_shared(&self.dir.join(dir), name, text, is_secret, group)?)
     }
 
+    /// Writes a secret file into the data directory. A running agent can read it, too, although its
+    /// unit gives it the files there only when it starts.
+    pub(super) fn write_for_agent(&self, name: &str, text: &str) -> Result {
+        Ok(layout::write_shared(self.data_dir(), name, text, true, self.group)?)
+    }
+
     /// Keeps whose gossip counts. Servers of version 0.6 do not say, and enforce nothing.
     pub(super) fn write_anchor(&self, anchor: Option<Anchor>) -> Result {
         let path = self.dir.join(ANCHOR);

@@ -14,6 +14,7 @@ mod primary;
 pub(crate) mod tests;
 mod traffic;
 mod usage;
+mod visitors;
 
 use std::{
     collections::BTreeMap,
@@ -135,6 +136,8 @@ pub struct AclResolver {
     unsaved: Notify,
     /// Maps each user-chosen secret to its accessor ID and the time when the leader resolved it.
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
+    /// The permissions of the hosts of other datacenters whose requests are being answered.
+    guests: Mutex<BTreeMap<String, Who>>,
     /// The durations of [`Self::who`] while ACLs are on.
     pub(crate) resolutions: Samples,
 }
@@ -187,6 +190,7 @@ impl AclResolver {
             traffic: Mutex::default(),
             used: Mutex::default(),
             chosen: Mutex::default(),
+            guests: Mutex::default(),
             resolutions: Samples::default(),
         }
     }
@@ -324,7 +328,7 @@ impl AclResolver {
             let owner = copy.book.owner(accessor, now_ms());
             if is_fresh { owner } else { None }
         };
-        found.or_else(chosen).ok_or(AccessError::Unknown)
+        found.or_else(chosen).or_else(|| self.guest(secret)).ok_or(AccessError::Unknown)
     }
 
     /// Resolves the caller's token, and asks the leader if the local copy lacks it.
@@ -409,7 +413,8 @@ impl AclResolver {
     /// The caller to use when a request is forwarded to another datacenter. A local token exists
     /// only in this datacenter, so its owner is anonymous there.
     pub async fn elsewhere(&self, caller: &Caller) -> Caller {
-        let is_local = || self.copy().book.is_local(caller.secret());
+        let is_guest = self.guest(caller.secret()).map(|_| true);
+        let is_local = || is_guest.or(self.copy().book.is_local(caller.secret()));
         if is_local().is_none() && !caller.secret().is_empty() && self.is_controlled() {
             // The token may be newer than this agent's copy of the ACLs. Resolving the token waits
             // until it has been replicated, so that `is_local` can tell its scope.

@@ -1,10 +1,12 @@
 //! The server's side of enrollment: it answers hosts that have an invitation or a host token. The
 //! host's side is the module `enrollment`.
 //!
+//! - `datacenters` answers secondary datacenters, which enroll like hosts.
 //! - `evidence` collects what gossip says about a host, for the leader's decision.
 //! - `issue` signs a host's credential and grants.
 //! - `records` reads the records of hosts.
 
+mod datacenters;
 mod evidence;
 mod issue;
 mod records;
@@ -47,6 +49,7 @@ use crate::{
     acl::AclResolver,
     ca::agents::AgentCas,
     catalog::history::History,
+    federation::Federation,
     leader::LeaderClient,
     local_server::LocalServer,
     own_host::OwnHost,
@@ -82,6 +85,7 @@ pub(crate) struct HostAdmission {
     access: Arc<AclResolver>,
     host: Arc<OwnHost>,
     cas: Arc<AgentCas>,
+    federation: Federation,
     /// The DNS domain, which a new host adopts.
     domain: String,
 }
@@ -101,6 +105,7 @@ impl HostAdmission {
             local: Arc::clone(&servers.local),
             leader,
             access: Arc::clone(&host.access),
+            federation: host.access.replication.federation.clone(),
             host,
             cas,
             domain,
@@ -224,13 +229,14 @@ impl HostAdmission {
             ca,
             initial,
             protocol: Some(PROTOCOL_VERSIONS.1),
+            federates: true,
         };
         matches!(self.leader.run(caller, ConfirmServer { report }).await, Ok(Ok(_)))
     }
 
     async fn admit(
         &self,
-        Candidate { host, installation, cluster, agent, signs }: Candidate,
+        Candidate { host, installation, cluster, agent, signs, federates }: Candidate,
         from: SocketAddr,
     ) -> EnrollResponse {
         // The servers from before and after `init -restore` share the CA and the tokens. Only
@@ -242,6 +248,10 @@ impl HostAdmission {
         if !signs && self.access.with_book(|acls| acls.enforces_hosts()) {
             let why = "this cluster enforces host policies, which needs a newer version; upgrade \
                        this host, or run 'quorate hosts -enforce=false' on a server";
+            return EnrollResponse::Failed(403, why.into());
+        }
+        if !federates && host.management.is_some() && self.is_federated() {
+            let why = "the servers of a secure federation need a newer version; upgrade this host";
             return EnrollResponse::Failed(403, why.into());
         }
         let installation = installation.as_ref().map(|known| (known, from.ip()));
@@ -359,6 +369,10 @@ impl HostAdmission {
             },
             EnrollRequest::DryRun(host) => match self.dry_run(&host, from.ip()).await {
                 Ok(()) => EnrollResponse::Admissible,
+                Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
+            },
+            EnrollRequest::Datacenter(request) => match self.admit_datacenter(*request).await {
+                Ok(grant) => EnrollResponse::Federated(grant),
                 Err(e) => EnrollResponse::Failed(e.status(), e.to_string()),
             },
             EnrollRequest::Successors => EnrollResponse::Successors(self.endorsements(0).await),

@@ -9,6 +9,7 @@
 //! - `facts` reads the state of this agent, and `ports` tests the ports of other hosts.
 //! - `resolver` reads the settings of this host's resolver.
 //! - `inquiry` examines a name for `quorate why`.
+//! - `datacenters` asks another datacenter about a name, and says why one is silent.
 //! - `probes` tests the ports of this host.
 //! - `filters` finds the ports that a packet filter closes even to this host.
 //! - `stalls` finds the programs that listen, but take no connections.
@@ -23,6 +24,7 @@
 mod apart;
 mod arrival;
 mod clearance;
+mod datacenters;
 mod facts;
 mod filters;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -77,7 +79,7 @@ pub use apart::report_left;
 pub use clearance::WholeReports;
 pub use facts::DoctorConfig;
 pub use filters::has_listener;
-pub use inquiry::inquire;
+pub use inquiry::{inquire, inquire_anywhere};
 use latest::{Latest, MAX_AGE, Reuse};
 pub use probes::ask_dns;
 pub use resolver::names_script;

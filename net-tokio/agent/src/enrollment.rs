@@ -1,7 +1,8 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
 //! - `adoption` takes the servers of a running cluster through the phases of its adoption.
-//! - `former_files` has what the data directory says about that.
+//! - `datacenter` keeps the servers of a secure datacenter in their federation.
+//! - `former_files` has what the data directory says about an adoption.
 //! - `credential` has the keys with which a host signs and checks gossip.
 //! - `renewal` asks the servers for them, and `grants` says for which services.
 //! - `refusals` reports the gossip that this agent refuses.
@@ -19,6 +20,7 @@
 mod adoption;
 mod client;
 mod credential;
+mod datacenter;
 mod exposed_keys;
 mod flaws;
 #[doc(hidden)]
@@ -73,6 +75,8 @@ pub use adoption::{awaits_clients, follow_adoption, is_pending_token};
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
 pub use credential::{HostKeys, saved_name};
+#[doc(hidden)]
+pub use datacenter::{NEW_LINK, follow_federation};
 #[doc(hidden)]
 pub use flaws::{Flaw, announcer, find_flaws};
 #[doc(hidden)]
@@ -333,8 +337,14 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let servers = servers_to_ask(&handle, &configured);
         cluster = if hears_server(&view) { lead::cluster(&view) } else { None };
         drop(view);
-        let candidate =
-            Candidate { host: host.clone(), installation: None, cluster, agent, signs: true };
+        let candidate = Candidate {
+            host: host.clone(),
+            installation: None,
+            cluster,
+            agent,
+            signs: true,
+            federates: true,
+        };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         let refusal = match answer {
             Err(Rejection::Removed(_)) => Standing::Removed,

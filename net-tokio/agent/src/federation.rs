@@ -22,11 +22,13 @@ use store::{
     access::Caller,
     client::{Delivery, LEADER_POLL_INTERVAL},
     limits::MAX_FAILOVER_DATACENTERS,
+    manage::ops::Link,
     prepared::Failover,
     server,
 };
 use tokio::{
     io::DuplexStream,
+    sync::watch,
     time::{Instant, sleep},
 };
 
@@ -55,16 +57,28 @@ pub(crate) struct Federation {
     servers: Arc<ServerLinks>,
     /// The WAN pool, if this agent is a server in it.
     datacenters: Option<Arc<Datacenters>>,
+    /// On a server of a secure secondary datacenter, what its Raft log says about the primary.
+    pub(crate) link: watch::Sender<Option<Link>>,
 }
 
 impl Federation {
     pub(crate) fn new(servers: Arc<ServerLinks>, datacenters: Option<Arc<Datacenters>>) -> Self {
-        Self { view: Arc::clone(&servers.view), servers, datacenters }
+        Self {
+            view: Arc::clone(&servers.view),
+            servers,
+            datacenters,
+            link: watch::Sender::default(),
+        }
     }
 
     /// The WAN pool. `None` if this agent is not a server in it.
     pub(crate) const fn datacenters(&self) -> Option<&Arc<Datacenters>> {
         self.datacenters.as_ref()
+    }
+
+    /// Whether this is a server of a secure secondary datacenter.
+    pub(crate) fn is_linked(&self) -> bool {
+        self.link.borrow().is_some()
     }
 
     /// Forwards a request to a server of `datacenter`, which may be the local datacenter if
@@ -76,11 +90,20 @@ impl Federation {
         asked: Asked,
     ) -> Result<Replied, StoreError> {
         let passed = Passed { datacenter: datacenter.to_owned(), asked };
+        self.send(datacenter, Request::Pass(caller.clone(), Box::new(passed))).await
+    }
+
+    /// Like [`Self::pass`], for a request that is complete.
+    pub(crate) async fn send(
+        &self,
+        datacenter: &str,
+        request: Request,
+    ) -> Result<Replied, StoreError> {
         let response = match self.datacenters() {
-            Some(all) => all.ask(caller, passed).await,
+            Some(all) => all.ask(request).await,
             None => {
                 let servers = other_servers(&self.view.load()).collect();
-                self.pass_to_server(caller, passed, servers).await
+                self.pass_to_server(request, servers).await
             }
         };
         match response {
@@ -109,7 +132,7 @@ impl Federation {
         servers.sort_by_key(|id| (Some(*id) == last, is_suspect(*id), Some(*id) != leader));
         let passed = Passed { datacenter: view.label.to_string(), asked };
         drop(view);
-        match self.pass_to_server(caller, passed, servers).await {
+        match self.pass_to_server(Request::Pass(caller.clone(), Box::new(passed)), servers).await {
             Response::Passed(reply) => Ok(reply),
             Response::Store(server::Response::Unknown) => Err(StoreError::Unknown),
             Response::Store(server::Response::Denied(why)) => Err(StoreError::Denied(why)),
@@ -147,7 +170,8 @@ impl Federation {
         let method = "GET".into();
         let target = "/v1/catalog/datacenters".into();
         let asked = Asked::Http { method, target, headers: Vec::new(), body: Default::default() };
-        match self.pass_to_server(&Caller::Anybody, Passed { datacenter, asked }, servers).await {
+        let request = Request::Pass(Caller::Anybody, Box::new(Passed { datacenter, asked }));
+        match self.pass_to_server(request, servers).await {
             Response::Passed(Replied::Http { body, .. }) => {
                 serde_json::from_slice(&body).unwrap_or_default()
             }
@@ -187,15 +211,9 @@ impl Federation {
     }
 
     /// Asks these servers of this datacenter in turn to forward a request to its datacenter.
-    async fn pass_to_server(
-        &self,
-        caller: &Caller,
-        passed: Passed,
-        servers: Vec<NodeId>,
-    ) -> Response {
+    async fn pass_to_server(&self, request: Request, servers: Vec<NodeId>) -> Response {
         let start = Instant::now();
-        let repeats = passed.asked.can_repeat();
-        let request = Request::Pass(caller.clone(), Box::new(passed));
+        let repeats = request.passed().is_some_and(|passed| passed.asked.can_repeat());
         // `last` is returned if no other server forwards the request. It starts as "unknown
         // datacenter" on a server, which may be the only one, and as "no server reached" on a
         // client agent.

@@ -40,10 +40,12 @@ use crate::{
         node::{Coordinates, NodeHandle, Request, RequestError},
     },
     rpc::keys::Keys,
+    rpc::message::{self, Asked, Passed, Replied, Visitor},
     samples::{Interval, RequestSamples, Timer},
     server_links::ServerLinks,
     servers::{Store, StoreConfig},
     services::{CheckTls, Local, LocalParts},
+    store_error::StoreError,
 };
 
 /// How long a renamed agent waits for the leader to note its member.
@@ -272,6 +274,28 @@ impl AgentHandle {
             return caller.clone();
         }
         self.access().elsewhere(caller).await
+    }
+
+    /// Forwards a request of `caller` to `datacenter`, with the token or the rules that stand for
+    /// the caller there.
+    #[doc(hidden)]
+    pub async fn pass_as(
+        &self,
+        caller: &Caller,
+        datacenter: &str,
+        mut asked: Asked,
+    ) -> Result<Replied, StoreError> {
+        let there = self.caller_in(datacenter, caller).await;
+        asked.set_token(&there);
+        let passed = Box::new(Passed { datacenter: datacenter.to_owned(), asked });
+        let mut request = match there == *caller {
+            true => message::Request::Pass(there, passed),
+            false => message::Request::Visit(Visitor::Local(caller.clone()), passed),
+        };
+        if self.datacenters().is_some() {
+            request = self.access().depart(request).await;
+        }
+        self.federation().send(datacenter, request).await
     }
 
     pub(crate) fn proxies(&self) -> &Proxies {

@@ -1,12 +1,13 @@
 //! Lists and changes the gossip keys in the LAN pool, the WAN pool and the other datacenters.
 //!
 //! `delivery` keeps the keys out of gossip in a cluster that enforces host policies, and `twins`
-//! keeps them out of the other datacenters.
+//! keeps them out of the other datacenters. A secure secondary datacenter takes no part: its LAN
+//! keys are its own, and it fetches those of the WAN pool from the primary.
 
 mod delivery;
 mod twins;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_base::text::key_bytes;
@@ -29,6 +30,7 @@ pub(crate) use delivery::{
     answer_prompt, copy_to_wan, follow_enforcement, follow_lan_keys, replace_keys,
 };
 pub(crate) use twins::new_key;
+pub use twins::shares_key_with_wan;
 
 /// The pools that an operation covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,9 +133,14 @@ pub(crate) fn parse_key(text: &str) -> Option<Key> {
     Key::new(&key_bytes(text).ok()?).ok()
 }
 
-/// The IDs of the gossip keys that this agent accepts, in either pool.
+/// The WAN pool, unless its keys are those of a primary datacenter.
+fn own_wan(handle: &AgentHandle) -> Option<&Arc<Datacenters>> {
+    if handle.federation().is_linked() { None } else { handle.datacenters() }
+}
+
+/// The IDs of this datacenter's gossip keys that this agent accepts, in either pool.
 pub fn gossip_key_ids(handle: &AgentHandle) -> BTreeSet<u32> {
-    let wan = handle.datacenters().and_then(|wan| wan.keys().get());
+    let wan = own_wan(handle).and_then(|wan| wan.keys().get());
     let rings = [handle.keys().get(), wan];
     let keys = rings.iter().flatten().flat_map(|ring| ring.keys());
     keys.map(key_id).collect()
@@ -155,11 +162,12 @@ pub async fn run(
     scope: Scope,
 ) -> Result<Vec<PoolReport>, KeyringError> {
     let op = &op.map(|key| twins::inward(handle, key));
-    let all = if scope == Scope::Lan { None } else { handle.datacenters() };
-    let mut others = match all {
-        Some(all) => all.by_distance().await.into_iter().skip(1).map(|d| d.name).collect(),
-        None => Vec::new(),
-    };
+    let all = if scope == Scope::Lan { None } else { own_wan(handle) };
+    let mut others = Vec::new();
+    if let Some(all) = all {
+        let names = all.by_distance().await.into_iter().skip(1).map(|d| d.name);
+        others.extend(names.filter(|name| !all.is_site(name)));
+    }
     let wan = all.map(|all| all.node());
     let is_enforced = handle.own_host().enforces_hosts();
     delivery::set_sharing(handle, is_enforced).await;
@@ -184,6 +192,11 @@ pub async fn run(
     }
     let pools = run_in(handle, caller, op, None, others.clone()).await?;
     delivery::update_wan(handle, caller, &others).await?;
+    if let Some(all) = all
+        && !matches!(op, KeyOp::Remove(_))
+    {
+        delivery::await_sites(handle, all).await;
+    }
     Ok(pools)
 }
 
@@ -197,6 +210,7 @@ const fn can_split(op: &KeyOp) -> bool {
 async fn check_wan_membership(handle: &AgentHandle) -> Result<(), KeyringError> {
     if handle.own_host().is_enrolled()
         && handle.datacenters().is_none()
+        && !handle.federation().is_linked()
         && handle.federation().has_federated_server().await
     {
         return Err(KeyringError::Incomplete(format!(
@@ -339,9 +353,8 @@ pub(crate) async fn forward(
     datacenter: Option<&str>,
 ) -> Result<Vec<PoolReport>, KeyringError> {
     let there = datacenter.unwrap_or(handle.info.label.as_str());
-    let caller = handle.caller_in(there, caller).await;
-    let asked = request(&caller, &twins::outward(handle, op), datacenter);
-    pools_in(handle.federation().pass(&caller, there, asked).await?)
+    let asked = request(caller, &twins::outward(handle, op), datacenter);
+    pools_in(handle.pass_as(caller, there, asked).await?)
 }
 
 /// The HTTP request for an operation in the LAN pool of `datacenter`, or else in all pools.

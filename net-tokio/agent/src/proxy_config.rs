@@ -5,6 +5,7 @@
 //! - `setup` has the services of a proxy, with their certificates, rules and ports.
 //! - `endpoints` has the instances of a service that a proxy connects to.
 //! - `sidecar` reads the registration of a proxy.
+//! - `remote` has the services and revoked certificates of other datacenters.
 //! - `federation` asks other datacenters.
 //! - `token` tells a revoked token from one that cannot be checked.
 //! - `updates` sends what has changed.
@@ -18,6 +19,7 @@
 mod endpoints;
 mod error;
 mod federation;
+mod remote;
 mod setup;
 mod sidecar;
 mod token;
@@ -25,6 +27,8 @@ mod updates;
 
 pub use endpoints::{local, reach, wait_for_instances};
 pub use error::ProxyConfigError;
+pub(crate) use remote::read_remote;
+pub use remote::{copy_revocations, digest, is_offered_in};
 pub(crate) use setup::held_sidecars;
 pub use setup::{Wanted, full_setup, setup};
 pub use sidecar::merge_central_config;

@@ -37,7 +37,11 @@ use quorate_host::{
     process::ProcessLocal,
     sync::Lock as _,
 };
-use store::{replica::Packet, server};
+use store::{
+    access::{Caller, NOBODY},
+    replica::Packet,
+    server,
+};
 use tokio::{
     io::{AsyncBufReadExt as _, BufReader},
     sync::{mpsc, oneshot},
@@ -60,7 +64,7 @@ use crate::{
         enroll::FIRST_BYTE,
         keys::{FormerReach, Keys, ServerTls},
         link::{self, Connection, PoolCredentials, Purpose, Reader, Writer, invalid},
-        message::{Received, Request, Response, decode_message, encode_response},
+        message::{Received, Request, Response, Visitor, decode_message, encode_response},
     },
     server_links::ServerLinks,
 };
@@ -287,10 +291,11 @@ async fn secure(
 /// Whether `certificate` is that of a server in the datacenter of the WAN member `named`.
 fn is_remote_server(
     port: &ServerPort,
+    keys: &Keys,
     certificate: &PeerCertificate,
     named: Option<NodeId>,
 ) -> bool {
-    let Some((tls, wan)) = port.keys().tls().zip(port.federation.datacenters()) else {
+    let Some((tls, wan)) = keys.tls().zip(port.federation.datacenters()) else {
         return false;
     };
     let view = wan.node().view();
@@ -349,10 +354,11 @@ async fn begin(
         socket.set_user_timeout(link::STREAM_DEAD_PEER_TIMEOUT)?;
     }
     let is_near = label == own;
-    if !is_near && certificate.is_some_and(|shown| is_remote_server(port, &shown, claimed)) {
+    let is_remote = |shown| is_remote_server(port, certificates, &shown, claimed);
+    if !is_near && certificate.is_some_and(is_remote) {
         certified = Certified::RemoteServer;
     }
-    if is_only_for_clients {
+    if is_only_for_clients && is_near {
         certified = Certified::Client;
     }
     let peer = Peer {
@@ -437,6 +443,9 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
         if !is_near && is_client && !is_application && port.host.enforces_hosts() {
             break Err(invalid("it acts as another datacenter, but has no server's certificate"));
         }
+        if peer.is_of_removed_datacenter(&port.federation) {
+            break Ok(());
+        }
         match message {
             Received::Host(proof) => peer.host = Some(proof),
             Received::Packet(_) if is_client => {
@@ -452,6 +461,7 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
                 if is_near && peer.is_evicted(&port.access, port.keys(), &sender) {
                     break Ok(());
                 }
+                let request = if is_client { without_claims(request) } else { request };
                 let port = Arc::clone(port);
                 let answers = answers.clone();
                 let query = queries.add(number, &request);
@@ -515,11 +525,19 @@ fn wants_new_secrets(port: &ServerPort, call: &server::Call) -> bool {
         && port.keys().former_reach() != FormerReach::Servers
 }
 
+/// A client's request without what only a server may say about a caller.
+fn without_claims(request: Request) -> Request {
+    match request {
+        Request::Visit(Visitor::Host(_), passed) => Request::Pass(Caller::new(NOBODY), passed),
+        request => request,
+    }
+}
+
 /// Whether a server of another datacenter may send this message.
 fn is_allowed_over_wan(message: &Received) -> bool {
     match message {
         Received::Request(_, Request::Sign(wanted)) => wanted.is_for_authorities(),
-        Received::Request(_, Request::Pass(..)) => true,
+        Received::Request(_, Request::Pass(..) | Request::Visit(..)) => true,
         Received::Cancel(_) | Received::UnknownRequest(_) | Received::Unknown => true,
         Received::Request(..) | Received::Packet(_) | Received::Host(_) => false,
     }

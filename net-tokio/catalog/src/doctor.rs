@@ -6,6 +6,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `trace` follows the path for a name, and `mesh` for connections that have failed.
+//! - `datacenters` has the rules for a federation, and for a name in another datacenter.
 //! - `name` explains the answer of DNS, which is one step of the path.
 //! - `path` has the steps from a program to a service.
 //! - `reader` decides who may read a finding.
@@ -23,6 +24,7 @@
 //! - [`report`] has the input of the rules.
 //! - `id` has the table of all kinds of findings.
 
+mod datacenters;
 mod domains;
 mod finding;
 mod hosts;
@@ -117,6 +119,7 @@ pub fn diagnose_hosts(
     hosts::configuration(survey, &mut found);
     servers::failed_snapshots(survey, &mut found);
     settings::examine(survey, &mut found);
+    datacenters::examine(survey, &mut found);
     domains::examine(survey, &mut found);
     setup::examine(survey, &mut found);
     found.extend(repairs::observed(survey, Audience::Findings));

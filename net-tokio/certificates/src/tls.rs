@@ -7,6 +7,7 @@ mod ca;
 mod ca_error;
 mod diagnosis;
 mod direct;
+mod federated;
 mod files;
 #[cfg(feature = "fuzzing")]
 pub mod fuzz_tests;
@@ -45,6 +46,7 @@ use tokio_rustls::{
 use x509_parser::prelude::GeneralName;
 
 use crate::names::stable_server_name;
+use federated::FederatedCas;
 use files::{Expiry, Files, ForCheck, client, is_valid, server};
 use system::now;
 
@@ -255,6 +257,7 @@ pub enum HttpVersion {
 pub struct Certificates {
     settings: TlsSettings,
     others: Mutex<RemoteCas>,
+    federated: ArcSwap<FederatedCas>,
     loaded: ArcSwap<Loaded>,
 }
 
@@ -284,7 +287,12 @@ impl Certificates {
     /// Fails if a file is unreadable or invalid, or if the files and settings do not fit together.
     pub fn new(settings: TlsSettings) -> Result<Arc<Self>, TlsError> {
         let loaded = ArcSwap::from_pointee(Loaded::new(&settings, &RemoteCas::default())?);
-        Ok(Arc::new(Self { settings, others: Mutex::default(), loaded }))
+        Ok(Arc::new(Self {
+            settings,
+            others: Mutex::default(),
+            federated: ArcSwap::default(),
+            loaded,
+        }))
     }
 
     /// Adds the CAs of another datacenter, in PEM, to the trusted ones.
@@ -447,7 +455,9 @@ impl Certificates {
     /// have under every domain counts only from the cluster's own CAs, because another CA may serve
     /// several clusters whose names differ only in the domain.
     pub fn is_server(&self, peer: &PeerCertificate, name: &str) -> bool {
-        if peer.has_name(name) {
+        if !self.vouches_for(&peer.0, name) {
+            return false;
+        } else if peer.has_name(name) {
             return true;
         }
         stable_server_name(name).is_some_and(|stable| peer.has_name(&stable))
@@ -535,9 +545,14 @@ impl Certificates {
             io::Error::new(io::ErrorKind::NotFound, why)
         };
         let client = client.ok_or_else(missing)?;
-        let name = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-        let connecting = TlsConnector::from(client).connect(name, stream);
-        Ok(Box::new(timeout(HANDSHAKE_TIMEOUT, connecting).await??))
+        let dialed = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+        let connecting = TlsConnector::from(client).connect(dialed, stream);
+        let connected = timeout(HANDSHAKE_TIMEOUT, connecting).await??;
+        let shown = connected.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        if shown.is_some_and(|certificate| !self.vouches_for(certificate, name)) {
+            return Err(io::Error::other("its certificate is from the CA of another datacenter"));
+        }
+        Ok(Box::new(connected))
     }
 }
 

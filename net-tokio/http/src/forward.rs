@@ -16,10 +16,7 @@ use quorate_agent::{
 use quorate_base::{task::BoxFuture, text::escape};
 use serde::de::{Deserializer as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
-use store::{
-    access::{Caller, NOBODY},
-    limits::check_failover,
-};
+use store::{access::Caller, limits::check_failover};
 
 use crate::{
     blocking::FALLBACK_PARAMETER, call::Call, error::ApiError, path, query::percent_decode,
@@ -77,19 +74,14 @@ pub(super) fn pass<'a>(
     RemoteRequest { method, uri, headers, body }: RemoteRequest<'a>,
 ) -> BoxFuture<'a, Result<Reply, ApiError>> {
     Box::pin(async move {
-        let caller = &handle.caller_in(datacenter, caller).await;
         let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-        // Always send a token, or the remote agent would apply its own default token.
-        let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-        let headers = [(ACCEPT.as_str(), accepted), (TOKEN_HEADER, Some(token))];
-        let headers = headers.into_iter().filter_map(|(name, v)| Some((name.into(), v?.into())));
         let asked = Asked::Http {
             method: method.to_string(),
             target: target(uri),
-            headers: headers.collect(),
+            headers: Vec::from_iter(accepted.map(|value| (ACCEPT.as_str().into(), value.into()))),
             body: Bytes::copy_from_slice(body),
         };
-        reply(handle.store().pass(caller, datacenter, asked).await?)
+        reply(handle.pass_as(caller, datacenter, asked).await?)
     })
 }
 

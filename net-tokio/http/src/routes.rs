@@ -419,6 +419,8 @@ routes! {
     GET "/v1/quorate/instances/{*service}" HandlerChecks, Shows, Stays, Dc =>
         run!(proxy::instances),
         "for other datacenters: where a service accepts connections; blocking";
+    GET "/v1/quorate/revoked" Public, Shows, Stays, Dc => run!(proxy::revoked),
+        "for other datacenters: the hosts whose service certificates are revoked; `?known=`";
     GET "/v1/quorate/history" Filtered, Shows, Stays, Dc => run!(history::list),
         "what has changed; `?since=`, `?until=`, `?service=`, `?node=`, `?limit=`";
     GET "/v1/quorate/journal" LeaderChecks, Shows, Stays, Dc => run!(journal::read),

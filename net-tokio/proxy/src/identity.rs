@@ -30,7 +30,7 @@ use tokio_rustls::rustls::{
     },
     sign::{CertifiedKey, SingleCertAndKey},
 };
-use x509_parser::prelude::GeneralName;
+use x509_parser::prelude::{GeneralName, X509Certificate};
 
 use super::{
     handshake::PROTOCOL,
@@ -244,6 +244,17 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     if !is_valid_now(parsed.validity()) {
         return None;
     }
+    spiffe_id(&parsed).map(|(_, service)| store::names::key(service))
+}
+
+/// The datacenter that has issued a service's certificate, in lower case.
+pub(super) fn datacenter_of(certificate: &CertificateDer<'_>) -> Option<String> {
+    let parsed = parse(certificate).ok()?;
+    spiffe_id(&parsed).map(|(datacenter, _)| store::names::key(datacenter))
+}
+
+/// The datacenter and the service in a certificate's SPIFFE ID.
+fn spiffe_id<'a>(parsed: &'a X509Certificate<'_>) -> Option<(&'a str, &'a str)> {
     let names = parsed.subject_alternative_name().ok().flatten()?;
     let mut uris = names.value.general_names.iter().filter_map(|name| match name {
         GeneralName::URI(uri) => uri.strip_prefix("spiffe://"),
@@ -252,8 +263,8 @@ pub(super) fn owner(certificate: &CertificateDer<'_>) -> Option<String> {
     // The SPIFFE standard requires exactly one SPIFFE URI in a certificate.
     let (Some(uri), None) = (uris.next(), uris.next()) else { return None };
     match uri.split('/').collect::<Vec<_>>()[..] {
-        [_, "ns", _, "dc", _, "svc", service] if !service.is_empty() => {
-            Some(store::names::key(service))
+        [_, "ns", _, "dc", datacenter, "svc", service] if !service.is_empty() => {
+            Some((datacenter, service))
         }
         _ => None,
     }

@@ -95,7 +95,7 @@ impl Proxy {
             false => "its certificate is not that of a service",
         })?;
         let host = peer_host(&opening.tls);
-        if self.is_revoked(host) {
+        if self.is_revoked(&host) {
             let _ = opening.tell(Verdict::Forbidden).await;
             return Err(REVOKED.into());
         }
@@ -123,8 +123,8 @@ impl Proxy {
             }
         };
         opening.tell(Verdict::Accepted).await.map_err(|e| e.to_string())?;
-        pair.carry(Pipe::new(local, opening), host, (inbound, self.connections().add()));
-        self.recheck_host(host);
+        pair.carry(Pipe::new(local, opening), host.clone(), (inbound, self.connections().add()));
+        self.recheck_host(&host);
         // Check the intentions and the proxy's token again, because they may have changed while the
         // proxy was connecting to the local instance.
         let now = self.setup();

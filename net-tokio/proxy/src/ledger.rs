@@ -31,6 +31,15 @@ const MAX_WARNINGS: usize = 100;
 /// The reason that is logged for a connection with a revoked host.
 pub(super) const REVOKED: &str = "the other host was removed, or its token was revoked";
 
+/// The host at the other end of a connection, according to its certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PeerHost {
+    /// The number that identifies the host, if it is enrolled.
+    pub(super) tag: Option<u64>,
+    /// The datacenter that has issued the certificate, in lower case. Empty without TLS.
+    pub(super) datacenter: String,
+}
+
 /// Where the destination of a connection is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Side {
@@ -57,7 +66,7 @@ pub(super) struct Pair {
 struct Open {
     /// For each open connection by ID: its task, and the number that identifies the peer's host in
     /// its certificate. That number finds the connections to end when a host is revoked.
-    tasks: BTreeMap<u64, (AbortHandle, Option<u64>)>,
+    tasks: BTreeMap<u64, (AbortHandle, PeerHost)>,
     /// The number of connections so far, which is also the ID of the latest.
     total: u64,
     /// The value of `total` at the last report to the agent.
@@ -71,7 +80,7 @@ impl Pair {
     pub(super) fn carry(
         self: &Arc<Self>,
         mut pipe: Pipe<impl Socket, impl Socket>,
-        host: Option<u64>,
+        host: PeerHost,
         kept: impl Send + 'static,
     ) {
         let pair = Arc::clone(self);
@@ -153,11 +162,11 @@ impl Ledger {
     }
 
     /// Ends the connections from and to revoked hosts.
-    pub(super) fn end_hosts(&self, is_revoked: impl Fn(Option<u64>) -> bool) {
+    pub(super) fn end_hosts(&self, is_revoked: impl Fn(&PeerHost) -> bool) {
         for ((_, destination, source), pair) in self.pairs.locked().iter() {
             let mut open = pair.open.locked();
             let ended: Vec<_> =
-                open.tasks.extract_if(.., |_, (_, host)| is_revoked(*host)).collect();
+                open.tasks.extract_if(.., |_, (_, host)| is_revoked(host)).collect();
             ended.iter().for_each(|(_, (task, _))| task.abort());
             if let count @ 1.. = ended.len() {
                 tracing::warn!(

@@ -74,8 +74,8 @@ impl Proxy {
                 // Holding `targets` keeps the proxy subscribed to the destination, so that a later
                 // change of its intentions can end this connection.
                 let kept = (Arc::clone(&targets), self.connections().add(), counted);
-                pair.carry(Pipe::new(socket, opening), host, kept);
-                self.recheck_host(host);
+                pair.carry(Pipe::new(socket, opening), host.clone(), kept);
+                self.recheck_host(&host);
                 // Check the intentions and the proxy's token again. A change to them ends only the
                 // connections that `carry` has recorded, so a change during the handshake would
                 // have missed this connection.
@@ -170,7 +170,7 @@ impl Proxy {
             }
         };
         let mut opening = Opening::new(socket, tls, Vec::new()).await?;
-        if self.is_revoked(peer_host(&opening.tls)) {
+        if self.is_revoked(&peer_host(&opening.tls)) {
             return Err(io::Error::other(REVOKED));
         }
         let verdict = opening.hear().await?;

@@ -11,6 +11,7 @@ use std::{
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use store::access::elsewhere::Elsewhere;
 
 /// The default timeout for connecting to an instance, in milliseconds.
 pub const PATIENCE_MS: u32 = 5000;
@@ -62,6 +63,9 @@ pub struct FullSetup {
     /// The revoked hosts, each as the number that identifies it in its service certificates.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked: BTreeSet<u64>,
+    /// The service certificates that other datacenters have revoked.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub elsewhere: Elsewhere,
 }
 
 impl Setup {

@@ -5,9 +5,12 @@
 use std::{collections::BTreeSet, mem::take, sync::Arc, time::Duration};
 
 use quorate_certificates::service::host_of;
+use store::access::elsewhere::Elsewhere;
 
 use super::{
     callers::Caller,
+    identity::datacenter_of,
+    ledger::PeerHost,
     plan::{Endpoints, Problem, Rules, Setup},
     state::Proxy,
     targets::{Targets, TargetsError},
@@ -28,10 +31,13 @@ pub(super) enum ScreenError {
     Ambiguous(String, String),
 }
 
-/// Reads from the peer's certificate the number that identifies its host in the list of revoked
-/// hosts.
-pub(super) fn peer_host(tls: &Tls) -> Option<u64> {
-    host_of(tls.state()?.peer_certificates()?.first()?)
+/// Reads from the peer's certificate what identifies its host in the lists of revocations.
+pub(super) fn peer_host(tls: &Tls) -> PeerHost {
+    let certificate = tls.state().and_then(|state| state.peer_certificates()?.first());
+    PeerHost {
+        tag: certificate.and_then(host_of),
+        datacenter: certificate.and_then(datacenter_of).unwrap_or_default(),
+    }
 }
 
 impl Proxy {
@@ -44,13 +50,26 @@ impl Proxy {
         }
     }
 
-    pub(super) fn is_revoked(&self, host: Option<u64>) -> bool {
-        host.is_some_and(|host| self.revoked.load().contains(&host))
+    /// Refuses the certificates that other datacenters have revoked, and ends their connections.
+    #[doc(hidden)]
+    pub fn set_revoked_elsewhere(&self, all: Elsewhere) {
+        if **self.elsewhere.load() != all {
+            self.elsewhere.store(Arc::new(all));
+            self.ledger.end_hosts(|host| self.is_revoked(host));
+        }
+    }
+
+    /// Another datacenter's list counts only for the certificates that name that datacenter.
+    pub(super) fn is_revoked(&self, host: &PeerHost) -> bool {
+        let is_in = |hosts: &BTreeSet<u64>| host.tag.is_some_and(|tag| hosts.contains(&tag));
+        let elsewhere = self.elsewhere.load();
+        let theirs = elsewhere.get(&host.datacenter);
+        is_in(&self.revoked.load()) || theirs.is_some_and(|all| all.is_removed || is_in(&all.hosts))
     }
 
     /// Ends the connections with `host` if it is revoked. Call it after recording a new connection,
     /// which a revocation during the handshake would have missed.
-    pub(super) fn recheck_host(&self, host: Option<u64>) {
+    pub(super) fn recheck_host(&self, host: &PeerHost) {
         if self.is_revoked(host) {
             self.ledger.end_hosts(|other| other == host);
         }

@@ -49,6 +49,8 @@ pub struct Proxy {
     pub(super) incidents: Incidents,
     /// The revoked hosts, each as the number that identifies it in its service certificates.
     pub(super) revoked: ArcSwap<BTreeSet<u64>>,
+    /// The service certificates that other datacenters have revoked.
+    pub(super) elsewhere: ArcSwap<store::access::elsewhere::Elsewhere>,
     connections: ConnectionCount,
     pub(super) shares: Shares,
     pub(super) port_owners: Arc<PortOwners>,

@@ -11,6 +11,7 @@ use std::{
 use quorate_agent::{
     handle::AgentHandle,
     pool::{driver::SERVER_TAG, node::Stopped},
+    proxy_config::copy_revocations,
     rpc::keys::Keys,
     servers::Datacenters,
 };
@@ -151,6 +152,8 @@ impl Wan {
         });
         let ways = Arc::clone(&self.all).keep_ways(handle.info.label.to_string());
         let moves = follow_moves(handle.clone(), Arc::clone(&self.all));
+        let revocations = copy_revocations(handle.clone(), Arc::clone(&self.all));
+        running.tasks.push(Task::start(revocations));
         let neighbours = meet_neighbours(handle.clone(), self.all);
         running.tasks.extend([Task::start(ways), Task::start(moves), Task::start(neighbours)]);
         running

@@ -115,8 +115,8 @@ impl fmt::Display for Event {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     /// The name of the broken invariant: one of [`INVARIANTS`], `exit`, `operator`, `panic`, or an
-    /// invariant that only scenarios with the feature `doctor`, `operator`, `journal`, `adopt` or
-    /// `drills` check.
+    /// invariant that only scenarios with the feature `doctor`, `operator`, `journal`, `adopt`,
+    /// `datacenters` or `drills` check.
     pub invariant: &'static str,
     /// Describes the wrong behavior that was observed.
     pub message: String,

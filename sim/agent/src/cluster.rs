@@ -164,11 +164,7 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
         config.as_object_mut().expect("an object").remove("encrypt");
     }
     if scenario.has("own-ca") {
-        let [ca, own, key] = TLS_FILES;
-        config["tls"] = json!({
-            "defaults": {"ca_file": ca, "cert_file": own, "key_file": key, "verify_outgoing": true},
-            "internal_rpc": {"verify_incoming": true, "verify_server_hostname": true},
-        });
+        config["tls"] = own_tls();
     } else if scenario.has("tls") {
         config["auto_encrypt"] = json!({if is_server { "allow_tls" } else { "tls" }: true});
         config["verify_server_hostname"] = json!(true);
@@ -185,6 +181,15 @@ pub(crate) fn config(scenario: &Scenario, host: usize, key: u8) -> String {
         config["limits"] = json!({"catalog_max_size": 65_536});
     }
     config.to_string()
+}
+
+/// The `tls` settings of a host with certificates from the operator's CA.
+pub(crate) fn own_tls() -> Value {
+    let [ca, own, key] = TLS_FILES;
+    json!({
+        "defaults": {"ca_file": ca, "cert_file": own, "key_file": key, "verify_outgoing": true},
+        "internal_rpc": {"verify_incoming": true, "verify_server_hostname": true},
+    })
 }
 
 fn acl(settings: AclSettings, tokens: &Value) -> Value {

@@ -1,6 +1,7 @@
 //! Generates a random scenario (a cluster and its faults) from a seed.
 
 mod adoption;
+mod datacenters;
 mod drills;
 mod evictions;
 mod outages;
@@ -13,6 +14,7 @@ use crate::{
     scenario::{FEATURES, Kind, Scenario, Step},
 };
 pub use adoption::ADOPTION_GOALS;
+pub use datacenters::DATACENTER_GOALS;
 pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
 pub use outages::{OUTAGE_GOALS, generate_outage};
 pub use procedures::generate_life;
@@ -67,6 +69,9 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     if profile == Profile::Adoption {
         return adoption::generate(seed, is_dense);
     }
+    if profile == Profile::Datacenters {
+        return datacenters::generate(seed, is_dense);
+    }
     if profile == Profile::Evictions {
         return evictions::generate(seed, is_dense);
     }
@@ -85,6 +90,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
         *kind != Kind::Up
             && !kind.is_drill()
             && !kind.is_adoption()
+            && !kind.is_for_sites()
             && !CONSUL_GOALS.contains(&kind.form().0)
             && !OUTAGE_GOALS.contains(&kind.form().0)
             && !STRESS_GOALS.contains(&kind.form().0)
@@ -95,7 +101,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     let features = FEATURES.into_iter().filter(|feature| match *feature {
         _ if needed_feature(first) == Some(feature) => true,
         "doctor" | "consul" | "operator" | "drills" | "outages" | "steady" => false,
-        "adopt" | "keyless" | "own-ca" => false,
+        "adopt" | "keyless" | "own-ca" | "datacenters" | "third" | "handmade" => false,
         "journal" => profile == Profile::Journal,
         "trusting" | "enforced" => Random::new(seed, feature).percent(50),
         "packed" => Random::new(seed, feature).percent(40),
@@ -362,7 +368,8 @@ pub fn generate_recovery(seed: u64) -> Scenario {
 pub fn generate_recovery_with_profile(seed: u64, profile: Profile) -> Scenario {
     let mut scenario = generate_with_profile(seed, profile, false);
     // A scenario with the simulated operator already ends with `doctor`, so it needs no change.
-    if scenario.has("operator") {
+    // One with several sites has its own final checks.
+    if scenario.has("operator") || scenario.has("datacenters") {
         return scenario;
     }
     // Remove the steps that leave health checks critical, which `doctor` would rightly report.
@@ -492,6 +499,7 @@ mod tests {
             .chain((0..30).map(|seed| stress::generate(seed, seed % 2 == 1)))
             .chain((0..8).map(|seed| evictions::generate(seed, seed % 2 == 1)))
             .chain((0..18).map(|seed| adoption::generate(seed, seed % 2 == 1)))
+            .chain((0..30).map(|seed| datacenters::generate(seed, seed % 2 == 1)))
             .chain([generate_with_profile(0, Profile::Journal, false)])
             .collect();
         for scenario in &all {

@@ -3,12 +3,15 @@
 
 mod adoption;
 mod doctor;
+#[macro_use]
 mod drills;
 mod enroll;
 mod keyrings;
 mod migration;
 mod procedures;
 mod rest;
+mod shell;
+mod sites;
 mod steps;
 
 use std::{
@@ -76,10 +79,11 @@ pub fn run(scenario: &Scenario, keeps_events: bool) -> Outcome {
     // These features and steps give agents reasons to warn that `Conditions` does not track, so the
     // logs are not checked with them.
     lock(&checks).expects_quiet_logs =
-        ["wan", "operator", "drills"].iter().all(|f| !scenario.has(f))
+        ["wan", "operator", "drills", "datacenters"].iter().all(|f| !scenario.has(f))
             && [Kind::Clock, Kind::Tear].into_iter().all(|kind| !scenario.has_step(kind));
     // Drills and the simulated operator move the leadership in ways that `Checks` does not track.
-    lock(&checks).expects_stable_leader = !scenario.has("operator") && !scenario.has("drills");
+    lock(&checks).expects_stable_leader =
+        ["operator", "drills", "datacenters"].iter().all(|f| !scenario.has(f));
     lock(&checks).conditions = Conditions::new(scenario.servers, scenario.primary());
     let why = || "RUSTFLAGS replaces .cargo/config.toml; add `--cfg tokio_unstable`".into();
     lock(&checks).check("panic", cfg!(tokio_unstable), why);
@@ -135,6 +139,8 @@ struct World {
     /// How far correct wall clocks are ahead of virtual time, because of outages and clock jumps.
     skipped_ms: i64,
     adoption: Adoption,
+    /// The program that runs the operator's commands, with the feature `adopt` or `datacenters`.
+    shell: Option<(Program, CommandLine)>,
     random: Random,
     /// This field is last so that it is dropped last: destructors of processes still use the
     /// simulated operating system.
@@ -185,8 +191,10 @@ impl World {
             scenario: Arc::clone(&scenario),
             checks: Arc::clone(&checks),
         };
+        // The operator of several datacenters also sends requests on the spare machine.
+        let used = if scenario.has("datacenters") { hosts } else { scenario.members() };
         Self {
-            users: machines[..scenario.members()].iter().map(user).collect(),
+            users: machines[..used].iter().map(user).collect(),
             random: Random::new(scenario.seed, "world"),
             consul: Arc::new(Mutex::new(Consul::new(&scenario))),
             listening: BTreeMap::new(),
@@ -196,6 +204,7 @@ impl World {
             key: 0,
             moves: 0,
             adoption: Adoption::default(),
+            shell: None,
             skipped_ms: 0,
             sim,
             scenario,
@@ -214,6 +223,9 @@ impl World {
     fn run(mut self) -> Option<()> {
         if self.scenario.has("operator") {
             return procedures::run(self);
+        }
+        if self.scenario.has("datacenters") {
+            return sites::run(self);
         }
         for host in 0..self.machines.len() {
             self.replace_disk(host);
@@ -553,7 +565,7 @@ impl World {
         let mut disk = Disk::default();
         disk.install(Path::new(CONFIG_FILE), cluster::config(&self.scenario, host, self.key));
         if self.scenario.has("own-ca") {
-            self.adoption.install_certificates(&mut disk, host < self.scenario.servers);
+            self.adoption.install_certificates(&mut disk, host < self.scenario.servers, "dc1");
         }
         if self.scenario.has("consul") {
             disk.install(Path::new("/opt/consul/serf/local.snapshot"), String::new());

@@ -145,6 +145,16 @@ steps! {
     Enroll "enroll" 1 Some(0..=299), "HOST N: it joins the adoption, with the Nth interruption";
     Abandon "abandon" 0 Some(0..=299), "N: `adopt -abort` on each server that has joined";
     LockOut "lock-out" 0 None, "`adopt -finish`, without the clients that have not joined";
+    Link "link" 1 Some(0..=400), "HOST N: its datacenter is invited, with the Nth interruption";
+    Mislink "mislink" 0 Some(0..=3), "N: the Nth wrong host gets an invitation for a datacenter";
+    Unlink "unlink" 1 Some(0..=99), "HOST N: remove its datacenter; killed after N ticks, unless 0";
+    Split "split" 2 None, "HOST HOST: part their datacenters; if it is the same one, from all";
+    TurnOver "turn-over" 1 None, "HOST: its datacenter evicts it, and enrolls it with a new disk";
+    Publish "publish" 1 Some(0..=1), "HOST N: a global token and intention, from its datacenter";
+    Rekey "rekey" 1 Some(0..=1), "HOST N: its datacenter gets a gossip key (0) or agent CA (1)";
+    Intrude "intrude" 1 None, "HOST: root on a client of its datacenter tries the other ones";
+    BackUp "back-up" 1 None, "HOST: save a snapshot of its datacenter";
+    RollBack "roll-back" 1 None, "HOST: restore the latest snapshot of its datacenter";
 }
 
 impl Kind {
@@ -156,6 +166,11 @@ impl Kind {
     /// Whether the step needs the feature `adopt`.
     pub(crate) const fn is_adoption(self) -> bool {
         matches!(self, Self::Adopt | Self::Enroll | Self::Abandon | Self::LockOut)
+    }
+
+    /// Whether the step needs the feature `datacenters`.
+    pub(crate) const fn is_for_sites(self) -> bool {
+        self as usize >= Self::Link as usize && self as usize <= Self::RollBack as usize
     }
 
     /// Whether the step needs the feature `operator`.
@@ -190,7 +205,7 @@ impl Step {
 
 /// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
 /// each.
-pub(crate) const FEATURES: [&str; 22] = [
+pub(crate) const FEATURES: [&str; 25] = [
     "acl",
     "tls",
     "mesh",
@@ -213,6 +228,9 @@ pub(crate) const FEATURES: [&str; 22] = [
     "adopt",
     "keyless",
     "own-ca",
+    "datacenters",
+    "third",
+    "handmade",
 ];
 
 /// A cluster, and what happens to it.
@@ -297,6 +315,9 @@ impl Scenario {
         if kind.is_adoption() && !self.has("adopt") {
             return Err(format!("the feature `adopt` for `{word}`"));
         }
+        if kind.is_for_sites() && !self.has("datacenters") {
+            return Err(format!("the feature `datacenters` for `{word}`"));
+        }
         let mut step = Step::new(at_ms, kind, 0, 0);
         for host in [&mut step.host, &mut step.peer].into_iter().take(hosts) {
             let number = rest.next().and_then(|word| word.strip_prefix('n')?.parse().ok());
@@ -318,6 +339,11 @@ impl Scenario {
     /// others.
     pub fn has(&self, feature: &str) -> bool {
         match feature {
+            _ if self.features.contains(&"datacenters") => {
+                ["datacenters", "foreign"].contains(&feature)
+                    || ["third", "handmade"].contains(&feature) && self.features.contains(&feature)
+            }
+            "third" | "handmade" => false,
             "acl" | "tls" if self.has("invite") => true,
             "tls" if self.has("own-ca") => true,
             "adopt" if self.has("invite") || self.has("operator") => false,
@@ -379,11 +405,16 @@ impl Scenario {
         self.servers + self.clients
     }
 
-    /// Number of hosts in the cluster: those of the first datacenter, plus the server of the second
-    /// one or the operator's spare machines. This is also the index of the extra host that runs an
+    /// Number of datacenters that have as many hosts as the first one, which counts too.
+    pub(crate) fn sites(&self) -> usize {
+        1 + usize::from(self.has("datacenters")) + usize::from(self.has("third"))
+    }
+
+    /// Number of hosts in the cluster: those of its sites, plus the server of the feature `wan` or
+    /// the operator's spare machines. This is also the index of the extra host that runs an
     /// unrelated cluster with the feature `foreign`.
     pub(crate) fn members(&self) -> usize {
-        self.primary()
+        self.primary() * self.sites()
             + usize::from(self.has("wan"))
             + SPARE_HOSTS * usize::from(self.has("operator"))
     }

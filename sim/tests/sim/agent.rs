@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use sim_agent::{SCENARIOS, Scenario, run};
+use sim_agent::{Profile, SCENARIOS, Scenario, generate_with_profile, run};
 
 use super::sim;
 
@@ -26,6 +26,23 @@ fn an_open_cluster_is_adopted_although_its_commands_are_killed() {
     let outcome = run(&Scenario::parse(text).unwrap(), false);
     assert_eq!(outcome.failure, None);
     assert!(outcome.reached.contains("adoption-closed"));
+}
+
+#[test]
+fn a_datacenter_is_linked_by_killed_commands_and_lives_alone_until_it_is_removed() {
+    let text = "servers 1 clients 1 seed 1 datacenters\nat 0s link n3 400\nat 0s intrude n4\n\
+        at 0s split n3 n3\nat 0s turn-over n4\nat 0s publish n1 1\nat 0s settle\n\
+        at 0s unlink n3 0\n";
+    let outcome = run(&Scenario::parse(text).unwrap(), false);
+    assert_eq!(outcome.failure, None);
+    assert!(outcome.reached.contains("site-intruder") && outcome.reached.contains("site-removed"));
+}
+
+#[test]
+fn a_generated_federation_heals_after_a_partition() {
+    let outcome = run(&generate_with_profile(5, Profile::Datacenters, false), false);
+    assert_eq!(outcome.failure, None);
+    assert!(outcome.reached.contains("split") && outcome.reached.contains("site-reaches"));
 }
 
 /// Replays the scenario files that `is_chosen` picks by their position in alphabetical order.

@@ -22,6 +22,7 @@ use siphasher::sip::SipHasher13;
 use super::{
     bindings::{self, BoundHost},
     caller::NOBODY,
+    elsewhere::{self, Elsewhere},
     enforcement,
     records::{ANONYMOUS, Policy, Role, Switch, Token, hash},
     revocations::{self, Revocations},
@@ -59,6 +60,7 @@ pub struct AclState {
     /// The revoked tokens of hosts. They are refused even if a snapshot restore has put them back
     /// into `tokens`.
     revoked: Revocations,
+    elsewhere: Elsewhere,
     enforcement: Option<enforcement::Settings>,
     defaults: Option<enforcement::Defaults>,
     serial_floor: Option<u64>,
@@ -204,6 +206,9 @@ impl AclState {
             self.trust_version += 1;
             return self.revoked.set(accessor, from_json(value));
         }
+        if let Some(id) = key.strip_prefix(elsewhere::PREFIX) {
+            return elsewhere::set(&mut self.elsewhere, id, !value.is_empty());
+        }
         if key == enforcement::PREFIX {
             self.trust_version += 1;
             self.enforcement = from_json(value);
@@ -340,6 +345,8 @@ impl AclState {
         all.extend(self.addresses.all().iter().map(|(id, address)| entry("address", id, address)));
         all.extend(self.configs.iter().map(|(id, config)| entry("config", id, config)));
         all.extend(self.revoked.entries());
+        let elsewhere = self.elsewhere.iter().flat_map(|(name, revoked)| revoked.keys(name));
+        all.extend(elsewhere.map(|key| (key, to_json(&true))));
         all.extend(self.bindings.iter().map(|(key, host)| (key.clone(), to_json(host))));
         all.extend(self.enforcement.map(|set| (enforcement::PREFIX.to_owned(), to_json(&set))));
         all.extend(self.defaults.map(|set| (enforcement::DEFAULTS.to_owned(), to_json(&set))));

@@ -2,7 +2,8 @@
 //!
 //! The primary datacenter owns the global tokens, policies and roles, and the intentions, config
 //! entries and CA of the service mesh. Each secondary keeps a copy in its own Raft log, so that it
-//! works while the WAN is down. Writes go to the primary.
+//! works while the WAN is down. Writes go to the primary. The tokens and policies of a secondary's
+//! own hosts are its own.
 //!
 //! To find what has changed, the secondary's leader sends a digest for each group of records. The
 //! answer has all records of the groups that differ, so neither side has to remember past requests.
@@ -25,6 +26,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::{
     ca::{self, CA},
+    hosts::{adoption::awaits_hosts, encoding::EnrolledHost, registry::records},
     intention, names,
     operation::{Handled, Step},
     request::{Group, Manage, Managed, News, PlanContext, Planned, answer, content, delete, mark},
@@ -32,7 +34,7 @@ use super::{
 };
 use crate::{
     access::{
-        NOBODY,
+        Access, NOBODY, Whole,
         records::{ANONYMOUS, Grants, MANAGEMENT, Role, Token},
     },
     encoding::{hex, rfc3339},
@@ -184,7 +186,11 @@ pub(super) fn compare_connections(
     request: &Manage,
     mut theirs: Digests,
 ) -> Handled<Groups> {
-    if cx.acls.is_on() {
+    // The secondaries of an open federation have no token until its adoption links them.
+    let is_open = cx.acls.is_lenient() && awaits_hosts(cx.state);
+    let may_copy_ca = cx.who.check_whole(Whole::Acl, Access::Write);
+    if cx.acls.is_on() && (may_copy_ca.is_ok() || !is_open) {
+        may_copy_ca?;
         // The secondary needs a CA to sign with, so create one first if necessary. The secondary
         // gets it with its next replication request.
         if let Some(plan) = ca::prepare(cx, request)? {
@@ -262,6 +268,26 @@ fn keeps_anonymous(cx: &PlanContext<'_>) -> bool {
         && token::find(cx, ANONYMOUS).is_some_and(|(_, token)| has_rights(&token))
 }
 
+/// The names of the tokens and policies of this datacenter's hosts.
+fn host_records(cx: &PlanContext<'_>) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for host in records(cx.state).map(EnrolledHost::of) {
+        names.extend(host.tokens().map(|id| format!("token/{id}")));
+        names.insert(format!("policy/{}", host.accessor));
+    }
+    names
+}
+
+/// Whether a secondary datacenter that has never replicated all ACLs has records which the
+/// primary's would replace.
+pub(super) fn has_own_records(cx: &PlanContext<'_>) -> bool {
+    let mut kept = host_records(cx);
+    kept.extend([format!("policy/{MANAGEMENT}"), format!("token/{ANONYMOUS}")]);
+    let acls = groups(cx, &TOKENS, |name| !kept.contains(name) && !is_marked(cx, name));
+    let has_rules = || !groups(cx, &CONNECTIONS, |name| kind(name) != CA).is_empty();
+    !acls.is_empty() || keeps_anonymous(cx) || !is_marked(cx, RULES) && has_rules()
+}
+
 /// Decides how a client's read of ACLs involves the primary datacenter. `item` is the variable part
 /// of its path, which may be the accessor or the secret of a token.
 pub(super) fn read_scope(cx: &PlanContext<'_>, item: &str) -> ReadScope {
@@ -299,7 +325,9 @@ pub(super) fn follow(
     news: Option<&News>,
     is_partial: bool,
 ) -> Handled<Followed> {
-    let ours = groups(cx, &TOKENS, |name| !is_partial || is_marked(cx, name));
+    let of_hosts = host_records(cx);
+    let is_copy = |name: &str| !of_hosts.contains(name) && (!is_partial || is_marked(cx, name));
+    let ours = groups(cx, &TOKENS, is_copy);
     let Some(News::Groups(news)) = news else {
         let digests = ours.iter().map(|(name, group)| (name.clone(), digest(group))).collect();
         if !is_partial {
@@ -321,7 +349,8 @@ pub(super) fn follow(
         return Ok(Step::Done(Vec::new(), Followed::Used(used)));
     };
     let stays = |name: &str| {
-        is_partial && name.strip_prefix("token/") == Some(ANONYMOUS) && keeps_anonymous(cx)
+        of_hosts.contains(name)
+            || is_partial && name.strip_prefix("token/") == Some(ANONYMOUS) && keeps_anonymous(cx)
     };
     let mut ops = Vec::new();
     let none = Group::new();
@@ -388,6 +417,15 @@ pub(super) fn follow_connections(cx: &PlanContext<'_>, news: Option<&News>) -> H
 pub(super) fn names_local_token(cx: &PlanContext<'_>, request: &Manage) -> bool {
     let accessor = request.item.trim_end_matches("/clone");
     cx.record::<Token>("token", accessor).is_some_and(|token| token.is_local)
+}
+
+/// Whether the caller has no token that the primary knows.
+pub(super) fn has_local_token(cx: &PlanContext<'_>, _: &Manage) -> bool {
+    cx.acls.is_local(cx.secret) != Some(false)
+}
+
+pub(super) fn names_host_policy(cx: &PlanContext<'_>, request: &Manage) -> bool {
+    EnrolledHost::owner_of(cx, &request.item).is_some_and(|host| host.accessor == request.item)
 }
 
 /// `GET /v1/acl/replication`: the status of ACL replication from the primary datacenter.

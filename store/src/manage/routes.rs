@@ -10,7 +10,7 @@ use quorate_core::{
 use serde_json::{Value, json};
 
 use super::{
-    acme, address, agent_ca, autopilot, binding, ca, config, external,
+    acme, address, agent_ca, autopilot, binding, ca, config, elsewhere, external, federation,
     hosts::{
         self, adoption,
         identify::{Evidence, HostRequest},
@@ -32,7 +32,9 @@ use super::{
 use crate::{
     access::{
         Access::{Read, Write},
-        Need, records,
+        Need,
+        elsewhere::Revoked,
+        records,
     },
     authority::{Account, AcmeLeaf},
     journal::{Page, Selection},
@@ -49,6 +51,7 @@ pub use super::{
     acme::binding_seed,
     ca::Certificate,
     external::Binary,
+    federation::{CREATED_SEPARATELY, Federation, Link, Overview, Site, SiteRequest, Sites},
     hosts::{
         adoption::{Adoption, AdoptionSecrets, Phase, PoolMember},
         bind::Rivals,
@@ -194,7 +197,7 @@ routes! {
         |cx, _| address::give(cx, &service), "";
     /// Asks the primary datacenter for intentions, config entries and CAs.
     CompareMesh { digests: Digests as json } -> Groups, Agents =
-    POST "/v1/connect/replicate" Acl(Write), Changes, Copied, Replicated, Here =>
+    POST "/v1/connect/replicate" Token, Changes, Copied, Replicated, Here =>
         |cx, r| primary::compare_connections(cx, r, digests),
         "what the copy of another datacenter lacks: rules and authorities for connections";
     /// Applies `news`, the primary datacenter's answer to `CompareMesh`.
@@ -202,6 +205,10 @@ routes! {
     FollowMesh { news: Option<Box<News>> as unsent } -> Followed, Servers =
     POST "/v1/connect/follow" Token, Changes, Stays, Replicated, Here =>
         |cx, _| primary::follow_connections(cx, news.as_deref()), "";
+    /// Stores a batch of another datacenter's revocations. Returns whether the copy is complete.
+    CopyRevocations { datacenter: String as item, revoked: Revoked as json } -> bool, Servers =
+    PUT "/v1/connect/revoked/{datacenter}" Token, Changes, Stays, Replicated, Here =>
+        |cx, _| elsewhere::copy(cx, &datacenter, &revoked), "";
     /// Signs a certificate for an ACME client.
     SignAcmeLeaf {
         leaf: AcmeLeaf as json, account: Option<String> as parameter
@@ -230,7 +237,10 @@ routes! {
     /// Adds the agent CAs of a snapshot. Those of an unrelated cluster are a conflict.
     RestoreAgentCas { cas: Vec<(Key, String)> as json } -> bool, Agents =
     PUT "/v1/snapshot/agent-cas" Acl(Write), Changes, Stays, Cluster, Here =>
-        |cx, r| agent_ca::restore(cx, r, cas), "";
+        |cx, r| {
+            federation::check_snapshot(cx, &cas)?;
+            agent_ca::restore(cx, r, cas)
+        }, "";
     /// Writes external nodes, unless the agent has based the change on outdated catalog records.
     WriteExternal { change: ExternalChange as binary } -> Binary<Verdict>, Vetted =
     PUT "/v1/quorate/external" Token, Changes, Stays, Cluster, Here =>
@@ -280,6 +290,29 @@ routes! {
     CreateInvitation { hash: String as item, terms: InvitationTerms as json } -> Value, Agents =
     PUT "/v1/quorate/invitation/{hash}" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| invitation::create(cx, hash, terms), "";
+    /// Like `CreateInvitation`, for the datacenter with a name.
+    InviteDatacenter {
+        hash: String as item, terms: (String, InvitationTerms) as json
+    } -> Value, Agents =
+    PUT "/v1/quorate/datacenter-invitation/{hash}" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, _| federation::invite(cx, hash, &terms.0, terms.1), "";
+    /// Enrolls a datacenter. The flag says whether the WAN pool has a live one with its name.
+    EnrollDatacenter { site: (SiteRequest, bool) as json } -> Sites, Servers =
+    PUT "/v1/quorate/datacenter" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| federation::enroll(cx, site.0, site.1), "";
+    /// Stores what the primary datacenter has answered. The flag is set for the link of a `join`.
+    FollowPrimary { told: (Federation, bool) as json } -> bool, Servers =
+    PUT "/v1/quorate/primary" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| federation::follow(cx, &told.0, told.1), "";
+    /// Reads the secret of the token that stands for the caller's in other datacenters.
+    ReadStandIn {} -> Option<String>, Servers =
+    GET "/v1/quorate/stand-in" Token, ShowsSecret, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), federation::stand_in(cx))), "";
+    /// Reads the place of this datacenter in its federation.
+    ReadFederation {} -> Overview, Agents =
+    GET "/v1/quorate/datacenters" Operator(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), federation::overview(cx))),
+        "the primary datacenter, and all secure ones";
     /// Enrolls a host. The flag in `host` says whether a gossip member with its name is alive.
     EnrollHost {
         host: (HostRequest, Option<bool>) as json,
@@ -487,10 +520,12 @@ routes! {
         |cx, r| policy::read(cx, &r.item), "one policy";
     PUT "/v1/acl/policy" Acl(Write), Changes, Copied, Acls, Primary =>
         |cx, r| policy::write(cx, r, true), "create a policy";
-    PUT "/v1/acl/policy/{*id}" Acl(Write), Updates, Copied, Acls, Primary =>
-        |cx, r| policy::write(cx, r, false), "change a policy";
-    DELETE "/v1/acl/policy/{*id}" Acl(Write), Deletes, Copied, Acls, Primary =>
-        |cx, r| policy::delete(cx, &r.item), "delete a policy";
+    PUT "/v1/acl/policy/{*id}" Acl(Write), Updates, Copied, Acls,
+        PrimaryUnless(primary::names_host_policy) => |cx, r| policy::write(cx, r, false),
+        "change a policy";
+    DELETE "/v1/acl/policy/{*id}" Acl(Write), Deletes, Copied, Acls,
+        PrimaryUnless(primary::names_host_policy) => |cx, r| policy::delete(cx, &r.item),
+        "delete a policy";
     GET "/v1/acl/templated-policies" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
         |_, _| template::list(), "all templated policies";
     GET "/v1/acl/templated-policy/name/{*name}" Acl(Read), ShowsTokens, Repeatable, Acls, Here =>
@@ -533,8 +568,8 @@ routes! {
         |_, r| done(vec![delete(key("binding", &r.item))]), "delete a binding rule";
     POST "/v1/acl/login" Public, Changes, Copied, Acls, Here => login::login,
         "get a token for one of another system: `{\"AuthMethod\": ..., \"BearerToken\": ...}`";
-    POST "/v1/acl/logout" Token, Deletes, Copied, Acls, Here => |cx, _| login::logout(cx),
-        "delete the token of the request";
+    POST "/v1/acl/logout" Token, Deletes, Copied, Acls, PrimaryUnless(primary::has_local_token) =>
+        |cx, _| login::logout(cx), "delete the token of the request";
     GET "/v1/acl/oidc/methods" Public, Shows, Stays, Acls, Here => |cx, _| oidc::methods(cx),
         "the auth methods with which people can log in";
     POST "/v1/acl/oidc/auth-url" Public, Changes, Copied, Acls, Here => oidc::step,
@@ -574,6 +609,8 @@ routes! {
         |cx, _| invitation::list(cx), "all invitations";
     DELETE "/v1/quorate/invitation/{id}" Acl(Write), Deletes, Stays, Cluster, Here =>
         |cx, r| invitation::revoke(cx, &r.item), "revoke an invitation";
+    DELETE "/v1/quorate/datacenter/{name}" Acl(Write), Deletes, Stays, Cluster, Here =>
+        |cx, r| federation::remove(cx, &r.item), "remove a datacenter from the federation";
     GET "/v1/quorate/adoption" Operator(Read), Shows, Stays, Cluster, Here =>
         |cx, _| adoption::show(cx), "the progress of the adoption, or `null`";
     PUT "/v1/quorate/adoption/begin/{ca}" Acl(Write), Changes, Stays, Cluster, Here =>

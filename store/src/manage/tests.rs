@@ -5,6 +5,7 @@ mod adoption;
 mod authority;
 mod clients;
 mod connections;
+mod federation;
 mod hosts;
 mod invitations;
 mod journal;

@@ -403,6 +403,7 @@ impl<C> Server<C> {
         }
         ops.extend(self.ended_queries(&[]));
         ops.extend(self.state().and_then(|state| manage::mark_enforcement(state, acls)));
+        ops.extend(self.state().into_iter().flat_map(|state| manage::keep_removed(state, acls)));
         ops.extend(self.state().and_then(|state| control.autopilot.first(state)));
         if !acls.is_on() && !wanted.is_some_and(|switch| switch.is_on) {
             return ops;
@@ -435,13 +436,13 @@ impl<C> Server<C> {
             if acls.accessor(secret).is_some() {
                 ops.push(used);
             } else if control.primary.is_none() {
-                // Only the primary datacenter creates the token. The others replicate it from
-                // there.
+                // A datacenter with `primary_datacenter` replicates the token from there.
                 ops.push(used);
                 let accessor = self.own_accessor();
                 let management = Token {
                     kind: OLD_MANAGEMENT.into(),
                     grants: Grants::only(MANAGEMENT),
+                    is_local: manage::ops::Link::read(state).is_some(),
                     ..token(&accessor, secret, initial::DESCRIPTION)
                 };
                 ops.push(put(key("token", &accessor), &management, None));

@@ -68,6 +68,7 @@ impl<C> Server<C> {
     /// changes, because the ACLs cannot be updated while it shares them.
     pub(super) fn planner(&self, who: Who, caller: &Caller, sender: &Sender) -> Planner {
         let has_old = |r: &Replica| r.state().is_migrating() && !r.outdated(IMPORTS).is_empty();
+        let linked = || Some(manage::ops::Link::read(self.state()?)?.primary);
         Planner {
             acls: Arc::clone(&self.ledger.acls),
             who,
@@ -75,7 +76,7 @@ impl<C> Server<C> {
             sender: sender.clone(),
             now: self.clock,
             reset: self.reset,
-            primary: self.control.primary.clone(),
+            primary: self.control.primary.clone().or_else(linked),
             replication: self.replication.clone(),
             cluster_id: self.control.cluster_id.clone(),
             has_old_server: self.replica().is_some_and(has_old),

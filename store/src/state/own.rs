@@ -33,6 +33,8 @@ pub(crate) const LAPSED_TOKENS: &str = "enrolled/";
 pub(crate) const SWITCH: &str = "acl/switch/";
 /// This key exists while host policies are enforced, so that snapshots tell `init -restore`.
 pub(crate) const ENFORCED: &str = "acl/enforced/";
+/// This key exists in a secure secondary datacenter.
+pub(crate) const FEDERATION_LINK: &str = "acl-federation/link";
 /// This key exists once the ACL bootstrap is done.
 pub(crate) const FIRST: &str = "acl-first";
 /// The key prefix of the anchors that tie sessions to hosts. The session ID follows.

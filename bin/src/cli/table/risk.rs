@@ -79,7 +79,6 @@ impl Ask {
             | Self::Envoy
             | Self::Event
             | Self::Invite
-            | Self::Join
             | Self::KvImport
             | Self::KvPut
             | Self::KvRevert
@@ -92,6 +91,7 @@ impl Ask {
             Self::Migrate(Step::Prepare | Step::Start | Step::Host)
             | Self::Migrate(Step::Finish | Step::Cleanup | Step::Abort) => Guard::Refuses,
             Self::Adopt
+            | Self::Join
             | Self::Config(Config::Delete | Config::Write)
             | Self::Deregister
             | Self::ForceLeave

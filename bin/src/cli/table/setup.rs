@@ -46,10 +46,12 @@ const HOSTS_FLAGS: &[Flag] = &[
     many("limit", "node", "Cut this client's list down to its running services. May be repeated."),
     switch("limit-all", "Cut the list of each live client down to its running services."),
     switch("enforce", "Hold each host to its list. With =false, stop that."),
+    one("remove-datacenter", "name", "Remove another datacenter, and trust it no more."),
 ];
 
 const INVITE_FLAGS: &[Flag] = &[
     switch("server", "Invite servers. A server gets all secrets of the cluster."),
+    one("datacenter", "name", "Invite the first server of another datacenter with this name."),
     one("uses", "count", "Number of hosts that may join, or unlimited. Default 1."),
     one("ttl", "duration", "Time until the invitation expires, at most 8760h. Default 1h."),
     many(

@@ -45,11 +45,11 @@ pub(super) fn plan(s: &Settings, cx: &mut Context<'_>, agent: &mut AgentConfig) 
              gets it only with an invitation from 'quorate invite -server'",
         );
     }
-    if agent.role.is_server() && agent.access.primary.is_some() {
+    if agent.role.is_server() && agent.access.primary.is_some() && s.adopted.ca.is_none() {
         return wrong(
-            "a cluster from 'quorate init' cannot be a secondary datacenter, because ACL \
-             replication would delete the tokens of its hosts; remove primary_datacenter, or set \
-             this datacenter up by hand",
+            "a cluster from 'quorate init' cannot be a secondary datacenter, because replication \
+             would delete its tokens; remove primary_datacenter. A datacenter from 'quorate invite \
+             -datacenter' does not need that setting",
         );
     }
     if agent.pool.tuning.protocol.1 < ENROLLMENT_PROTOCOL {
@@ -82,10 +82,7 @@ pub(super) fn lend_token(agent: &AgentConfig, watches: &mut [Watch]) {
     }
     for Watch { path, token, .. } in watches {
         let is_catalog = ["/v1/catalog/", "/v1/health/"].iter().any(|of| path.starts_with(of));
-        // Other datacenters do not know the token.
-        let dc = path.split(['?', '&']).find_map(|parameter| parameter.strip_prefix("dc="));
-        let is_here = dc.is_none_or(|dc| dc.eq_ignore_ascii_case(agent.label.as_str()));
-        if token.is_none() && is_catalog && is_here {
+        if token.is_none() && is_catalog {
             token.clone_from(&agent.enrollment.host_token);
         }
     }

@@ -39,6 +39,10 @@ pub(super) struct Saved<T> {
     /// Whether `entries` would include the switch for enforcement, which version 0.6 drops.
     #[serde(default)]
     has_enforcement: bool,
+    /// Whether `entries` would include the revocations of other datacenters, which version 0.7
+    /// drops.
+    #[serde(default)]
+    has_elsewhere: bool,
     /// The ACL records (tokens, policies and so on), by their key in the store.
     entries: T,
 }
@@ -103,7 +107,8 @@ fn read(path: &Path) -> io::Result<AclReplica> {
     let is_verified = Checksum::JSON.verify_file(&file)?;
     file.rewind()?;
     let saved: Saved<Read> = serde_json::from_reader(BufReader::new(file))?;
-    let is_complete = is_verified && saved.has_revocations && saved.has_enforcement;
+    let is_complete =
+        is_verified && saved.has_revocations && saved.has_enforcement && saved.has_elsewhere;
     Ok(AclReplica {
         book: saved.entries.0,
         index: if is_complete { saved.index } else { saved.index.min(UNVERIFIED) },
@@ -119,6 +124,7 @@ pub(super) fn saved(copy: &AclReplica) -> Saved<Written> {
         confirmed: confirmed.map_or(0, |t| u64::try_from(t.as_millis()).unwrap_or(0)),
         has_revocations: true,
         has_enforcement: true,
+        has_elsewhere: true,
         entries: Written(RefCell::new(Box::new(copy.book.entries()))),
     }
 }

@@ -1,8 +1,12 @@
 //! The loop that replicates ACLs, intentions and the mesh CA from the primary datacenter.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use store::{access::Caller, manage::ops::ReadReplication};
+use quorate_catalog::doctor::report::{Notice, subject::REPLICATION_FAILED};
+use store::{
+    access::Caller,
+    manage::ops::{Link, ReadReplication},
+};
 use tokio::time::{Instant, sleep};
 
 use super::{ACL_POLL_INTERVAL, AclResolver};
@@ -13,6 +17,9 @@ const REPLICATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Without a replication token, a secondary datacenter copies only the tokens that its clients use.
 /// This is the time between refreshes of those tokens.
 const USED_TOKENS_INTERVAL: Duration = Duration::from_secs(10);
+
+/// `quorate doctor` reports replication that has been failing for this long.
+const FAILURE_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Logs when replication starts to fail, fails for another reason, or recovers.
 struct ReplicationLogger {
@@ -47,23 +54,34 @@ impl ReplicationLogger {
 impl AclResolver {
     /// Whether this is a secondary datacenter, which replicates its global tokens from the primary.
     #[doc(hidden)]
-    pub const fn is_secondary(&self) -> bool {
-        self.config.primary.is_some()
+    pub fn is_secondary(&self) -> bool {
+        self.primary().is_some()
+    }
+
+    /// The primary datacenter, by the settings or, on a server, by the link to it.
+    #[doc(hidden)]
+    pub fn primary(&self) -> Option<String> {
+        let linked = || Some(self.replication.federation.link.borrow().as_ref()?.primary.clone());
+        self.config.primary.clone().or_else(linked)
+    }
+
+    /// The secret of the token with which this server replicates.
+    fn replication_token(&self) -> Option<String> {
+        let linked = self.replication.federation.link.borrow().as_ref().map(Link::token);
+        linked.or_else(|| self.tokens().replication.clone())
     }
 
     /// The name of the primary datacenter, as long as its tokens have never been replicated here.
     /// Until then an unknown token may be valid, and must not get "ACL not found", after which
     /// clients do not retry.
-    pub(super) async fn awaited_primary(&self) -> Option<&str> {
-        let primary = self.config.primary.as_deref()?;
-        // Any token shows that replication has run, because even creating a local token requires a
-        // token from the primary.
-        if self.copy().book.has_tokens() {
+    pub(super) async fn awaited_primary(&self) -> Option<String> {
+        let primary = self.primary()?;
+        if self.has_replicated() {
             return None;
         }
         // With a replication token, all tokens are replicated, including that token itself. Having
         // no tokens therefore means that replication has not run yet.
-        if self.tokens().replication.is_some() || self.leader.known_leader().is_none() {
+        if self.replication_token().is_some() || self.leader.known_leader().is_none() {
             return Some(primary);
         }
         // Without a replication token, tokens are copied only on first use, so having none proves
@@ -74,22 +92,40 @@ impl AclResolver {
         }
     }
 
+    /// Whether this agent's tokens show that replication has run. A secure datacenter has tokens
+    /// from its start, but in another one even creating a local token needs one from the primary.
+    #[doc(hidden)]
+    pub fn has_replicated(&self) -> bool {
+        let own = self.replication.federation.link.borrow().as_ref().map(Link::token);
+        let acls = &self.copy().book;
+        own.map_or_else(|| acls.has_tokens(), |token| acls.is_local(&token).is_some())
+    }
+
     /// Replicates from the primary datacenter while this server leads.
     pub(super) async fn follow_primary(&self) {
-        let Some(primary) = self.config.primary.as_deref() else { return };
+        if self.config.primary.is_none() {
+            // This cannot fail, because `self` has the sender.
+            let _ = self.replication.federation.link.subscribe().wait_for(Option::is_some).await;
+        }
+        let Some(primary) = &self.primary() else { return };
+        let primary = primary.as_str();
         let mut tokens = ReplicationLogger { what: "tokens and policies", last: None };
         let mut rules =
             ReplicationLogger { what: "rules and authorities for connections", last: None };
         let mut latest = None::<Instant>;
+        let mut failing_since = None::<Instant>;
+        let mut _notice = None::<Arc<Notice>>;
         for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(REPLICATION_INTERVAL))
         {
             sleep(pause).await;
             let view = self.published.view.load();
             let leads = view.lead().is_some_and(|(leader, _)| leader == view.local_id);
-            let token = self.tokens().replication.clone();
+            let token = self.replication_token();
             let caller = token.as_deref().map_or(Caller::Anybody, Caller::new);
-            let is_controlled = self.is_controlled();
             let has_token = token.is_some();
+            // A datacenter that is adopted without ACLs replicates as before until its link.
+            let was_open = self.copy().book.was_open() == Some(true);
+            let is_controlled = self.is_controlled() && (has_token || !was_open);
             let is_partial = is_controlled && !has_token;
             let token_source = if leads && is_partial { Some(primary) } else { None };
             self.replication.set_token_source(token_source, &caller);
@@ -97,6 +133,8 @@ impl AclResolver {
             let intention_source = if is_too_old || is_partial { None } else { Some(primary) };
             self.replication.set_intention_source(intention_source);
             if !leads {
+                failing_since = None;
+                _notice = None;
                 continue;
             }
             let is_due =
@@ -108,13 +146,28 @@ impl AclResolver {
                 } else {
                     ReplicationScope::Used(None)
                 };
-                tokens.tell(primary, self.copy_all(what, primary).await);
+                let failure = self.copy_all(what, primary).await;
+                self.replication.last_round.send_replace(if failure.is_none() {
+                    latest
+                } else {
+                    None
+                });
+                tokens.tell(primary, failure);
             }
             let result = match is_partial {
                 true => Some(ReplicationError::NoToken),
                 false => self.copy_all(ReplicationScope::Connections(&caller), primary).await,
             };
             rules.tell(primary, result);
+            // A datacenter without a replication token has its own intentions on purpose.
+            let errors = [&tokens.last, &rules.last];
+            let error = errors.into_iter().flatten().find(|e| **e != ReplicationError::NoToken);
+            failing_since = error.map(|_| failing_since.unwrap_or_else(Instant::now));
+            let is_lasting = failing_since.is_some_and(|then| then.elapsed() >= FAILURE_PATIENCE);
+            _notice = error.filter(|_| is_lasting).map(|why| {
+                let notice = Notice::about(REPLICATION_FAILED, &why.to_string());
+                self.published.history.notices.hold(notice)
+            });
         }
     }
 

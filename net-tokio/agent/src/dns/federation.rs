@@ -118,10 +118,9 @@ impl RemoteDatacenters {
         let is_outside = handle.info.translates;
         let asked = Asked::Dns { query, is_tcp, prepared, is_outside };
         let caller = caller.cloned().unwrap_or_else(|| handle.access().dns_caller());
-        let caller = handle.access().elsewhere(&caller).await;
         let known = || self.answers.locked();
         let failed = || Answer::bare(ResponseCode::ServFail);
-        match handle.federation().pass(&caller, datacenter, asked).await {
+        match handle.pass_as(&caller, datacenter, asked).await {
             Ok(Replied::Dns(packet)) => {
                 let answer = Message::from_vec(&packet).ok().map_or_else(failed, forwarded);
                 if answer.code != ResponseCode::ServFail && !max_age.is_zero() {

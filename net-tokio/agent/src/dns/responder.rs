@@ -37,6 +37,7 @@ use quorate_catalog::{
 use quorate_host::clock;
 use store::{
     access::{Caller, NOBODY, Who},
+    addresses::split_remote,
     prepared::{NotPrepared, Prepared},
 };
 use tokio::time::{Instant, timeout};
@@ -50,6 +51,7 @@ use super::{
 use crate::{
     handle::AgentHandle,
     pool::near::{AGENT, CLIENT},
+    proxy_config::is_offered_in,
     samples::{Aggregate, Timer, milliseconds},
 };
 
@@ -281,6 +283,9 @@ impl Responder {
                 let found = self.prepared(lookup, question, cx, who, &name);
                 Box::pin(found).await.unwrap_or(unknown)
             }
+            Outcome::Virtual(name, reply) if other.is_some() && split_remote(&name).is_some() => {
+                reply
+            }
             Outcome::Virtual(name, unknown) => {
                 Box::pin(self.virtual_address(question, &name, unknown)).await
             }
@@ -343,10 +348,19 @@ impl Responder {
 
     /// Answers with a service's virtual IP, which stays assigned even after its last instance is
     /// gone. `unknown` is the answer if the service has neither an instance nor a virtual IP.
-    async fn virtual_address(&self, q: Question<'_>, service: &str, unknown: Answer) -> Answer {
-        let view = self.handle.view();
-        let exists = view.services.is_offered(service);
-        let found = timeout(LEADER_TIME, self.handle.access().address(service, exists)).await;
+    async fn virtual_address(&self, q: Question<'_>, name: &str, unknown: Answer) -> Answer {
+        let access = self.handle.access();
+        let (service, exists) = match split_remote(name) {
+            None => (name, self.handle.view().services.is_offered(name)),
+            Some((_, service)) if access.with_book(|acls| acls.addresses().of(name).is_some()) => {
+                (service, true)
+            }
+            Some((there, service)) => match is_offered_in(&self.handle, there, service).await {
+                Ok(exists) => (service, exists),
+                Err(_) => return Answer::bare(ResponseCode::ServFail),
+            },
+        };
+        let found = timeout(LEADER_TIME, access.address(name, exists)).await;
         match found.map(|found| found.map(|ip| ip.map(IpAddr::from))) {
             Ok(Ok(Some(ip))) if wants(q.kind, ip) => {
                 let ttl_s = self.configured.load().zone.config.service_ttl.of(service);

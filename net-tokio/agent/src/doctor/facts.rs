@@ -29,7 +29,7 @@ use quorate_host::{
 use store::access::{Access, AclState, Kind, Who};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{mesh, wire::OPEN_TIMEOUT};
+use super::{datacenters::why_silent, mesh, wire::OPEN_TIMEOUT};
 use crate::{
     catalog::history::now,
     enrollment::gossip_key_ids,
@@ -135,7 +135,8 @@ pub(super) fn read(
     for (service, found) in history.expiring() {
         notices.insert(Notice::new(NoticeKind::CertificateUnrenewed, &service, &found.why));
     }
-    let silent = |name: String| Notice::new(NoticeKind::SilentDatacenter, &name, "");
+    let silent =
+        |name: String| Notice::new(NoticeKind::SilentDatacenter, &name, &why_silent(handle, &name));
     notices.extend(history.silent().into_keys().map(silent));
     let requires_tls = |tls: &ServerTls| {
         let settings = tls.certificates.current();

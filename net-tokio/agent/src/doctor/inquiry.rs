@@ -1,22 +1,24 @@
 //! Finds out what a name means at this agent and what DNS answers, for `quorate why NAME`.
 
+use std::net::IpAddr;
+
 use quorate_catalog::{
     dns::{
         DnsConfig, Zone, ZoneError,
-        meaning::{Meaning, meaning},
+        meaning::{Meaning, meaning, remote},
     },
     doctor::{
         observation::Way,
-        trace::{DnsReply, Inquiry, LastInstance},
+        trace::{Barrier, DnsReply, Inquiry, LastInstance},
     },
     view::Status,
 };
 use store::{
-    access::{Access, Kind, Who},
+    access::{Access, Caller, Kind, Who, Whole},
     prepared::NotPrepared,
 };
 
-use super::{mesh, probes};
+use super::{datacenters, mesh, probes};
 use crate::{catalog::history::now, handle::AgentHandle};
 
 /// For this long, a node that has left explains why its service is missing.
@@ -103,7 +105,50 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
         way: Way::Direct,
         sources: Vec::new(),
         denial: None,
+        remote: None,
     };
+    add_mesh(handle, who, &mut inquiry);
+    Ok(inquiry)
+}
+
+/// Like [`inquire`], and also asks the datacenter in the name, if that is another one. `caller` has
+/// the token of `who`.
+///
+/// # Errors
+/// Fails if the agent's domain is not valid in DNS.
+#[doc(hidden)]
+pub async fn inquire_anywhere(
+    handle: &AgentHandle,
+    who: &Who,
+    caller: &Caller,
+    name: &str,
+) -> Result<Inquiry, ZoneError> {
+    let mut inquiry = inquire(handle, who, name).await?;
+    let zone = Zone::new(&handle.info, DnsConfig::default())?;
+    let Some(wanted) = remote(&zone, name).filter(|_| inquiry.is_dns_name) else {
+        return Ok(inquiry);
+    };
+    let mut found = Box::pin(datacenters::ask(handle, caller, &wanted)).await;
+    // DNS answers with the agent's token, so its reply must not reveal what the caller's hides.
+    let reads = |kind, name: &str| who.may(kind, name, Access::Read);
+    let sees_nodes = handle.view().nodes().all(|m| reads(Kind::Node, m.record.name.as_str()));
+    let may_resolve = match wanted.service.as_str() {
+        "" => sees_nodes && who.may_whole(Whole::Operator, Access::Read),
+        service => !found.instances.is_empty() || reads(Kind::Service, service),
+    };
+    if may_resolve {
+        inquiry.service = wanted.service;
+        inquiry.reply = probes::resolve(handle, name).await;
+    } else {
+        found.barrier.take_if(|barrier| matches!(barrier, Barrier::Hidden | Barrier::Refused(_)));
+    }
+    if let DnsReply::Found(addresses) = &mut inquiry.reply
+        && !wanted.is_virtual
+    {
+        let is_shown = |ip: &IpAddr| found.instances.iter().any(|i| i.address == ip.to_string());
+        addresses.retain(is_shown);
+    }
+    inquiry.remote = Some(found);
     add_mesh(handle, who, &mut inquiry);
     Ok(inquiry)
 }
@@ -167,6 +212,7 @@ fn add_mesh(handle: &AgentHandle, who: &Who, inquiry: &mut Inquiry) {
         inquiry.is_protected = sees_intentions && (usual_way == Way::Mesh || has_intentions);
         inquiry.way = match inquiry.meaning {
             Meaning::Virtual(_) | Meaning::Connect(_) => Way::Mesh,
+            _ if inquiry.remote.as_ref().is_some_and(|remote| remote.is_virtual) => Way::Mesh,
             _ if inquiry.is_dns_name || !sees_intentions => Way::Direct,
             _ => usual_way,
         };
@@ -175,7 +221,11 @@ fn add_mesh(handle: &AgentHandle, who: &Who, inquiry: &mut Inquiry) {
         }
         inquiry.sources.extend(mesh::clients(acls, service));
         inquiry.sources.retain(|name| who.may(Kind::Service, name, Access::Read));
-        if view.services.is_offered(service) && !mesh::allows_somebody(acls, service) {
+        let exists = match &inquiry.remote {
+            Some(remote) => !remote.instances.is_empty(),
+            None => view.services.is_offered(service),
+        };
+        if exists && !mesh::allows_somebody(acls, service) {
             let source = inquiry.sources.first().map_or("CLIENT", String::as_str);
             inquiry.denial = mesh::denial(acls, source, service);
         }

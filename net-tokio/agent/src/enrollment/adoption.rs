@@ -25,7 +25,7 @@ use store::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    POLL_INTERVAL,
+    POLL_INTERVAL, datacenter,
     flaws::{announcer, find_flaws},
     former_files::save_reach,
     is_known,
@@ -219,9 +219,6 @@ async fn admit_clients(handle: &AgentHandle, adoption: &Adoption) -> Result<(), 
     let with_route = |m: &Member| Some((Arc::clone(&m.record), Route::of(&view, m.record.id)?));
     let others = Vec::from_iter(others.filter_map(with_route));
     drop(view);
-    if handle.federation().has_federated_server().await {
-        return Err(Wait::Obstacle("a cluster with other datacenters cannot be adopted".into()));
-    }
     let mut reached = vec![handle.info.id];
     for (server, route) in others {
         let name = &server.name;
@@ -267,7 +264,27 @@ async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Re
     for some in hosts.chunks(Announcer::MAX_BATCH) {
         check_ready(handle, some).await?;
     }
-    Ok(())
+    await_datacenters(handle).await
+}
+
+/// Fails while another datacenter reaches this one only with the former settings.
+async fn await_datacenters(handle: &AgentHandle) -> Result<(), Wait> {
+    let sites = datacenter::read(handle).await.ok_or(Wait::Silently)?.sites;
+    // A datacenter that is down may have left the WAN pool, but no timer may lock it out.
+    let mut names = Rotation::of(records::read(handle, Rotation::KEY).await?.as_ref()).datacenters;
+    names.extend(handle.federation().datacenter_names().await);
+    let own = handle.info.label.as_str().to_ascii_lowercase();
+    let names = BTreeSet::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
+    let missing = names.into_iter().filter(|name| *name != own && !sites.contains_key(name));
+    let missing = Vec::from_iter(missing.take(MAX_NAMED));
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Wait::Obstacle(format!(
+        "not linked with these datacenters yet: {}. Adopt each up to phase 2; then run 'quorate \
+         invite -datacenter=NAME' in the primary, and 'quorate join' on a server of each other one",
+        missing.join(", ")
+    )))
 }
 
 /// Fails if enforcement would refuse one of the `hosts`, or one of their services.

@@ -11,14 +11,15 @@ use quorate_certificates::{
 };
 use store::manage::{
     HostRequest,
-    ops::{CredentialRequest, Issued},
+    ops::{CredentialRequest, Federation, Issued, Link, SiteRequest},
 };
 use tokio::time::timeout;
 
 use super::token::Invitation;
 use crate::rpc::enroll::{
     Admission, CONFLICT, Candidate, ClusterInfo, EnrollRequest, EnrollResponse, Grant,
-    Installation, Introduction, MAX_ENDORSEMENTS, REMOVED, REPLACED, UNFIT, receive, send,
+    Installation, Introduction, MAX_ENDORSEMENTS, REMOVED, REPLACED, SiteGrant, UNFIT, receive,
+    send,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -170,6 +171,33 @@ pub(super) async fn request_credential(
     Err(worst.unwrap_or_else(no_server))
 }
 
+/// Asks the servers of the primary datacenter in turn, until one enrolls or confirms the datacenter
+/// of `link`. Returns the records for its Raft log.
+pub(super) async fn request_link(
+    trusted: (&Certificates, &str),
+    servers: &[String],
+    link: Link,
+    request: SiteRequest,
+) -> Result<Federation, EnrollError> {
+    let request = SiteRequest { secret: link.secret.clone(), ..request };
+    let request = EnrollRequest::Datacenter(Box::new(request));
+    let mut worst = None;
+    for server in servers {
+        let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
+        let e = match call(trusted, server, &request).await.map(|(response, _)| response) {
+            Ok(EnrollResponse::Federated(SiteGrant { sites, keys, servers })) => {
+                return Ok(Federation { sites, link: Some(Link { keys, servers, ..link }) });
+            }
+            Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
+            Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
+            Ok(_) => unfinished("it has answered something else".into()),
+            Err(e) => e,
+        };
+        worst = worst.max(Some(e));
+    }
+    Err(worst.unwrap_or_else(no_server))
+}
+
 fn anybody() -> Result<Arc<Certificates>, EnrollError> {
     let anybody = Certificates::new(TlsSettings { skip_verify: true, ..Default::default() });
     anybody.map_err(|e| EnrollError::Refused(e.to_string()))
@@ -286,7 +314,14 @@ impl Contact {
         let (trusted, name) = self.trusting(cas).map_err(Rejection::Other)?;
         let host = host.clone();
         let installation = installation.cloned();
-        let candidate = Candidate { host, installation, cluster: None, agent: None, signs: true };
+        let candidate = Candidate {
+            host,
+            installation,
+            cluster: None,
+            agent: None,
+            signs: true,
+            federates: true,
+        };
         request_grant((&trusted, &name), &self.servers, candidate).await
     }
 
@@ -295,6 +330,20 @@ impl Contact {
     pub async fn credential(&self, request: CredentialRequest) -> Result<Issued, EnrollError> {
         let (trusted, name) = self.trusting(&self.info.cas)?;
         request_credential((&trusted, &name), &self.servers, request).await
+    }
+
+    /// Enrolls a datacenter with this `secret`, or confirms it. Returns what its servers must know.
+    #[doc(hidden)]
+    pub async fn link(
+        &self,
+        invitation: &Invitation,
+        secret: String,
+        request: SiteRequest,
+    ) -> Result<Federation, EnrollError> {
+        let (trusted, name) = self.trusting(&self.info.cas)?;
+        let primary = self.info.datacenter.clone();
+        let link = Link { primary, secret, invited: invitation.servers.clone(), ..Link::default() };
+        request_link((&trusted, &name), &self.servers, link, request).await
     }
 
     /// Fails unless the leader would enroll a new host now. The invitation stays unused.

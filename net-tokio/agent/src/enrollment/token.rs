@@ -27,6 +27,10 @@ pub struct Invitation {
     #[serde(skip)]
     #[doc(hidden)]
     pub adopts: Adopts,
+    /// The datacenter that it admits, in place of a host. In the token, the name follows `adopts`.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub datacenter: Option<String>,
 }
 
 /// The hosts that an invitation admits with the settings and the data that they have.
@@ -62,6 +66,7 @@ impl Invitation {
             fingerprint: Sha256::digest(cas).into(),
             secret,
             adopts: Adopts::Nobody,
+            datacenter: None,
         }
     }
 
@@ -93,7 +98,10 @@ impl Invitation {
     /// The whole token.
     pub fn reveal(&self) -> String {
         let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
-        bytes.extend((self.adopts != Adopts::Nobody).then_some(self.adopts as u8));
+        if self.adopts != Adopts::Nobody || self.datacenter.is_some() {
+            bytes.push(self.adopts as u8);
+            bytes.extend(self.datacenter.iter().flat_map(|name| name.bytes()));
+        }
         let checksum = Sha256::digest(&bytes);
         bytes.extend(&checksum[..CHECKSUM_BYTES]);
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
@@ -115,6 +123,8 @@ impl FromStr for Invitation {
             let mut kinds = [Adopts::Hosts, Adopts::FirstServers].into_iter();
             read.adopts =
                 kinds.find(|kind| rest.first() == Some(&(*kind as u8))).unwrap_or_default();
+            let name = rest.get(1..).filter(|name| !name.is_empty());
+            read.datacenter = name.map(|name| String::from_utf8_lossy(name).into_owned());
             let has_servers = (1..=Self::MAX_SERVERS).contains(&read.servers.len());
             (has_servers && Sha256::digest(fields).starts_with(checksum)).then_some(read)
         };
@@ -133,11 +143,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_says_which_hosts_it_adopts() {
+    fn a_token_says_whom_it_admits() {
         for adopts in [Adopts::Nobody, Adopts::Hosts, Adopts::FirstServers] {
             let plain = Invitation::new(true, vec!["10.0.0.1:8300".into()], "CA", [7; 16]);
-            let invitation = Invitation { adopts, ..plain };
-            assert_eq!(invitation.reveal().parse(), Ok(invitation));
+            for datacenter in [None, Some("dc2".into())] {
+                let invitation = Invitation { adopts, datacenter, ..plain.clone() };
+                assert_eq!(invitation.reveal().parse(), Ok(invitation));
+            }
         }
     }
 

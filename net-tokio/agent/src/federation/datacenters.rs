@@ -4,17 +4,18 @@
 //! reach.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
 
 use arc_swap::ArcSwap;
 use quorate_base::task::Task;
-use quorate_catalog::view::{Status, View};
+use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{Coordinate, NodeId};
 use quorate_host::{random, sync::Lock as _};
-use store::{access::Caller, server};
+use store::{access::Caller, manage::ops::Sites, server};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -35,6 +36,9 @@ const FIRST_PING_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between checks of which server, if any, answers for a datacenter.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Maximum number of servers whose addresses a secondary datacenter gets.
+const MAX_ADDRESSES: usize = 16;
+
 /// A datacenter, with the coordinates of its servers by their names.
 pub struct Datacenter {
     /// The name of the datacenter.
@@ -53,6 +57,8 @@ pub struct Datacenters {
     ways: Mutex<BTreeMap<String, (NodeId, Instant)>>,
     /// The datacenters that have answered a leader, perhaps before this server has started.
     recorded: Mutex<Vec<String>>,
+    /// The secure and the removed datacenters. `None` until an enrolled server has read its list.
+    sites: Mutex<Option<Sites>>,
 }
 
 store::shows!(Datacenters {});
@@ -61,7 +67,13 @@ impl Datacenters {
     /// Takes this server's node in the WAN pool, with that pool's view and keys.
     pub fn new(node: NodeHandle, view: Arc<ArcSwap<View>>, keys: Keys) -> Self {
         let links = Links::new(view, keys);
-        Self { node, links, ways: Mutex::default(), recorded: Mutex::default() }
+        Self {
+            node,
+            links,
+            ways: Mutex::default(),
+            recorded: Mutex::default(),
+            sites: Mutex::default(),
+        }
     }
 
     /// This server's node in the WAN pool.
@@ -73,16 +85,54 @@ impl Datacenters {
         &self.links.keys
     }
 
+    pub(crate) fn set_sites(&self, sites: Sites) {
+        *self.sites.locked() = Some(sites);
+    }
+
+    /// Whether this server has read which datacenters are secure ones.
+    pub(crate) fn knows_sites(&self) -> bool {
+        self.sites.locked().is_some()
+    }
+
+    /// Whether a datacenter is a secure one, or was removed. Neither has the keys of this one.
+    pub(crate) fn is_site(&self, datacenter: &str) -> bool {
+        let name = datacenter.to_ascii_lowercase();
+        self.sites.locked().as_ref().is_some_and(|sites| sites.contains_key(&name))
+    }
+
+    /// The names, in lower case, of the datacenters that an operator has removed.
+    pub(crate) fn removed(&self) -> BTreeSet<String> {
+        let sites = self.sites.locked();
+        let removed = sites.iter().flatten().filter(|(_, site)| site.removed);
+        removed.map(|(name, _)| name.clone()).collect()
+    }
+
+    /// The members of the pool, except those that have left or whose datacenter was removed.
+    fn members<'a>(&self, view: &'a View) -> impl Iterator<Item = &'a Member> + use<'a> {
+        let removed = self.removed();
+        let is_removed = move |m: &Member| removed.contains(&view.datacenter(m).to_lowercase());
+        view.members().filter(move |m| m.status != Status::Left && !is_removed(m))
+    }
+
     /// The servers of a datacenter that are alive.
-    pub(super) fn servers(&self, datacenter: &str) -> Vec<NodeId> {
+    pub(crate) fn servers(&self, datacenter: &str) -> Vec<NodeId> {
         self.all().remove(datacenter).unwrap_or_default()
+    }
+
+    /// The gossip address and the server address of some live servers of a datacenter.
+    #[doc(hidden)]
+    pub fn addresses(&self, datacenter: &str) -> Vec<(SocketAddr, SocketAddr)> {
+        let view = self.node.view();
+        let servers = self.servers(&datacenter.to_ascii_lowercase());
+        let members = servers.into_iter().filter_map(|id| view.by_id(id)).take(MAX_ADDRESSES);
+        members.filter_map(|m| Some((m.record.addr, View::server_addr(m)?))).collect()
     }
 
     /// The names of all datacenters, with their servers that are alive.
     fn all(&self) -> BTreeMap<String, Vec<NodeId>> {
         let view = self.node.view();
         let mut all = BTreeMap::<String, Vec<NodeId>>::new();
-        for m in view.members().filter(|m| m.status != Status::Left) {
+        for m in self.members(&view) {
             let servers = all.entry(view.datacenter(m).to_ascii_lowercase()).or_default();
             if m.status == Status::Alive {
                 servers.push(m.record.id);
@@ -99,7 +149,7 @@ impl Datacenters {
         let here = known.of(view.local_id);
         let own = view.local().map(|m| view.datacenter(m));
         let mut found = BTreeMap::<&str, Vec<(String, Coordinate)>>::new();
-        for m in view.members().filter(|m| m.status != Status::Left) {
+        for m in self.members(&view) {
             let datacenter = view.datacenter(m);
             let name = m.record.name.as_str().trim_end_matches(datacenter).trim_end_matches('.');
             let coordinate = known.of(m.record.id).map(|c| (name.to_owned(), *c));
@@ -230,11 +280,11 @@ impl Datacenters {
         others.filter(is_silent).collect()
     }
 
-    /// Sends a request to a datacenter. If the response is lost, retries if that is safe.
-    pub(crate) async fn ask(&self, caller: &Caller, passed: Passed) -> Response {
+    /// Forwards a request to its datacenter. If the response is lost, retries if that is safe.
+    pub(crate) async fn ask(&self, request: Request) -> Response {
+        let Some(passed) = request.passed() else { return Response::NoPath(false) };
         let datacenter = passed.datacenter.to_ascii_lowercase();
         let repeats = passed.asked.can_repeat();
-        let request = Request::Pass(caller.clone(), Box::new(passed));
         if !self.knows(&datacenter) {
             return Response::NoPath(false);
         }

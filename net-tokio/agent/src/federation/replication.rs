@@ -16,12 +16,15 @@ use store::{
         Manage, Managed, News, UNKNOWN_TOKEN,
         ops::{
             CompareAcls, CompareMesh, CompareUsedAcls, FollowAcls, FollowMesh, Followed, Groups,
-            Operation, Refusal, ScopeAclRead, Subject,
+            Operation, ReadStandIn, Refusal, ScopeAclRead, Subject,
         },
     },
     server::{Call, Request, Response},
 };
-use tokio::time::{Instant, timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::Federation;
 use crate::{
@@ -105,13 +108,15 @@ struct PrimaryState {
 /// Copies the primary datacenter's data into the local Raft log, and forwards writes of that data.
 pub(crate) struct Replication {
     local: Arc<LocalServer>,
-    federation: Federation,
+    pub(crate) federation: Federation,
     primary: Mutex<PrimaryState>,
+    /// When the latest periodic round of ACL replication began. `None` if it has failed.
+    pub(crate) last_round: watch::Sender<Option<Instant>>,
 }
 
 impl Replication {
     pub(crate) fn new(local: Arc<LocalServer>, federation: Federation) -> Self {
-        Self { local, federation, primary: Mutex::default() }
+        Self { local, federation, primary: Mutex::default(), last_round: watch::Sender::default() }
     }
 
     /// Lets this server ask a datacenter about tokens that it does not know, while it leads.
@@ -146,6 +151,7 @@ impl Replication {
         primary: &str,
         request: &Manage,
     ) -> Response {
+        let caller = &self.stand_in(caller).await.unwrap_or_else(|| caller.clone());
         let answer = self.ask_primary(caller, primary, request).await;
         let (is_partial, copier) = {
             let state = self.primary.locked();
@@ -153,12 +159,24 @@ impl Replication {
         };
         let what = match request.is_about(Subject::Acls) {
             true if is_partial => ReplicationScope::Used(None),
+            true if self.federation.is_linked() => ReplicationScope::All(&copier),
             true => ReplicationScope::All(caller),
             false => ReplicationScope::Connections(&copier),
         };
         // If replicating fails now, the periodic replication copies the change later.
         let _ = Box::pin(self.follow(what, primary)).await;
         Response::Managed(0, answer)
+    }
+
+    /// The token of this datacenter, if it stands for the caller's local one in the primary.
+    async fn stand_in(&self, caller: &Caller) -> Option<Caller> {
+        if !self.federation.is_linked() {
+            return None;
+        }
+        let request = Request::Manage(Box::new(ReadStandIn {}.encode([0; 32])));
+        let call = Call { request, caller: caller.clone(), attempt: None };
+        let Response::Managed(_, answer) = self.local.submit(call).await? else { return None };
+        answer.decode::<ReadStandIn>().ok()?.as_deref().map(Caller::new)
     }
 
     /// Merges the primary datacenter's answer to an ACL read into the local answer `here`. This is
@@ -206,7 +224,7 @@ impl Replication {
             }
             state.name.clone()
         };
-        let Some(name) = name else { return false };
+        let Some(name) = name else { return self.await_round(secret).await };
         match Box::pin(self.follow(ReplicationScope::Used(Some(secret)), &name)).await {
             Ok(true) => return true,
             Ok(false) => {
@@ -221,6 +239,22 @@ impl Replication {
             ),
         }
         false
+    }
+
+    /// Lets the first use of an unknown secret wait for the next round of replication, because its
+    /// token may just have been created in the primary. Starting a round instead would let anybody
+    /// load the primary. Returns whether it has waited.
+    async fn await_round(&self, secret: &str) -> bool {
+        let now = Instant::now();
+        let is_working = self.federation.is_linked() && self.last_round.borrow().is_some();
+        if !is_working || self.primary.locked().unknown.len() >= MAX_UNKNOWN_TOKENS {
+            return false;
+        }
+        let mut rounds = self.last_round.subscribe();
+        let next = rounds.wait_for(|began| began.is_none_or(|began| began >= now));
+        let _ = timeout(PRIMARY_READ_TIMEOUT, next).await;
+        self.primary.locked().unknown.insert(secret.to_owned(), Instant::now());
+        true
     }
 
     /// Sends a management request to the HTTP API of the primary datacenter.

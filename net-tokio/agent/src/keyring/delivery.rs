@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_core::{
-    KeySharing, Record,
+    KeySharing, KeyringReport, Record,
     wire::{Key, KeyOp},
 };
 use quorate_host::sync::Lock as _;
@@ -24,6 +24,7 @@ use tokio::{
 
 use super::{KeyringError, key_id, parse_key, pools_in, twins::wan_keys};
 use crate::{
+    federation::Datacenters,
     handle::AgentHandle,
     pool::node::NodeHandle,
     rpc::{keys::Keys, message::Asked},
@@ -32,6 +33,8 @@ use crate::{
 /// Maximum number of members that fetch a key at the same time.
 const MAX_FETCHING: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time in which a secondary datacenter asks for the keys, and its servers take them.
+const SITES_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Lets the gossip nodes conceal their keys for as long as the cluster enforces host policies.
 pub(crate) async fn follow_enforcement(handle: AgentHandle) {
@@ -42,9 +45,11 @@ pub(crate) async fn follow_enforcement(handle: AgentHandle) {
 }
 
 pub(super) async fn set_sharing(handle: &AgentHandle, is_enforced: bool) {
-    let wan = handle.datacenters().map(|wan| (wan.node(), KeySharing::Fixed));
-    for (pool, private) in [(handle.node(), KeySharing::Concealed)].into_iter().chain(wan) {
-        let sharing = if is_enforced { private } else { KeySharing::Open };
+    let lan = if is_enforced { KeySharing::Concealed } else { KeySharing::Open };
+    let is_fixed = is_enforced || handle.federation().is_linked();
+    let far = if is_fixed { KeySharing::Fixed } else { KeySharing::Open };
+    let wan = handle.datacenters().map(|wan| (wan.node(), far));
+    for (pool, sharing) in [(handle.node(), lan)].into_iter().chain(wan) {
         pool.changes().jobs().run(move |node, _| node.set_key_sharing(sharing)).await;
     }
 }
@@ -97,6 +102,24 @@ pub(super) async fn update_wan(
         }
     }
     Ok(())
+}
+
+/// Gives the secure secondary datacenters that answer some time to fetch the keys of the WAN pool,
+/// so that the next step of a rotation loses no gossip. The others catch up later.
+pub(super) async fn await_sites(handle: &AgentHandle, wan: &Datacenters) {
+    let silent = wan.silent(handle.info.label.as_str());
+    if !wan.answered().iter().any(|name| wan.is_site(name) && !silent.contains(name)) {
+        return;
+    }
+    let is_uniform = |report: Box<KeyringReport>| {
+        report.primary.len() == 1 && report.keys.iter().all(|(_, count)| *count == report.members)
+    };
+    let wait = async {
+        while !wan.node().keyring(KeyOp::List).await.is_ok_and(is_uniform) {
+            sleep(POLL_INTERVAL / 4).await;
+        }
+    };
+    let _ = timeout(SITES_TIMEOUT, wait).await;
 }
 
 /// The chosen live members, except this agent.
@@ -157,6 +180,10 @@ async fn fetch(handle: &AgentHandle, id: u32) -> Option<()> {
 pub(crate) async fn copy_to_wan(handle: &AgentHandle) {
     let Some(wan) = handle.datacenters() else { return };
     let Some(keys) = wan_keys(handle) else { return };
+    if handle.federation().is_linked() {
+        // The pool must not list a key of the primary to whoever has an older one.
+        set_sharing(handle, handle.own_host().enforces_hosts()).await;
+    }
     replace_keys(wan.node(), wan.keys(), &keys).await;
 }
 
@@ -178,7 +205,7 @@ pub(crate) async fn follow_lan_keys(handle: AgentHandle) {
 fn is_wan_outdated(handle: &AgentHandle) -> bool {
     let own = handle.datacenters().and_then(|wan| wan.keys().get());
     let Some((own, due)) = own.zip(wan_keys(handle)) else { return false };
-    if handle.own_host().enforces_hosts() {
+    if handle.own_host().enforces_hosts() || handle.federation().is_linked() {
         return own.keys().ne(&due);
     }
     let extra = BTreeSet::from_iter(own.keys().filter(|key| !due.contains(key)).map(key_id));

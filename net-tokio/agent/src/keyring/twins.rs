@@ -13,6 +13,7 @@ use std::io;
 use quorate_core::wire::{Key, KeyOp};
 use quorate_host::random;
 
+use super::parse_key;
 use crate::handle::AgentHandle;
 
 /// Makes the new key of a rotation.
@@ -50,8 +51,19 @@ pub(super) fn inward(handle: &AgentHandle, key: &Key) -> Key {
     own.find(|own| twin(handle, own) == *key).unwrap_or(key).clone()
 }
 
-/// The keys that this server's WAN pool should have, the primary one first.
+/// Whether this server's clients have a key of the WAN pool, as they do until the first rotation.
+pub fn shares_key_with_wan(handle: &AgentHandle) -> bool {
+    handle.keys().get().is_some_and(|ring| ring.keys().any(|key| twin(handle, key) == *key))
+}
+
+/// The keys that this server's WAN pool should have, the primary one first. `None` until it knows
+/// whether they are those of a primary datacenter.
 pub(super) fn wan_keys(handle: &AgentHandle) -> Option<Vec<Key>> {
+    if handle.own_host().is_enrolled() && !handle.datacenters()?.knows_sites() {
+        return None;
+    } else if let Some(link) = &*handle.federation().link.borrow() {
+        return Some(link.keys.iter().filter_map(|text| parse_key(text)).collect());
+    }
     let lan = handle.keys().get()?;
     Some(lan.keys().map(|key| twin(handle, key)).collect())
 }

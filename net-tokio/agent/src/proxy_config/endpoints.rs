@@ -18,6 +18,7 @@ use quorate_host::sync::Lock as _;
 use quorate_proxy::plan::{Destination, Endpoints, Transport, join, selector};
 use store::{
     access::{Access, Caller, Kind, Who},
+    addresses::split_remote,
     prepared::Wanted,
 };
 use tokio::time::sleep;
@@ -73,8 +74,11 @@ impl WatchedState for EndpointsWatch {
     async fn look(&mut self) -> Result<Arc<Endpoints>, ProxyConfigError> {
         let before = std::mem::replace(&mut self.next, Next::Later);
         let who = self.handle.access().who(&self.caller).await?;
-        let name = &self.to.name;
-        let there = &self.to.datacenter;
+        let assigned = self.virtual_name().await?;
+        let (there, name) = match &assigned {
+            Some(name) => split_remote(name).unwrap_or((&self.to.datacenter, name)),
+            None => (self.to.datacenter.as_str(), self.to.name.as_str()),
+        };
         let own = self.handle.info.label.as_str();
         let is_remote = !there.is_empty() && !there.eq_ignore_ascii_case(own);
         if self.to.is_query {
@@ -98,7 +102,7 @@ impl WatchedState for EndpointsWatch {
             self.next = Next::Ask(index);
             return Ok(Arc::new(reach));
         }
-        let service = self.service().await?;
+        let service = store::names::key(name);
         let index = index(&self.handle, &service);
         self.next = Next::Change(service.clone(), index);
         let found = shared(&self.handle, &who, &service, index)?;
@@ -121,17 +125,16 @@ impl WatchedState for EndpointsWatch {
 }
 
 impl EndpointsWatch {
-    /// The destination's service name in lower case. A virtual IP is resolved to its service.
-    async fn service(&self) -> Result<String, ProxyConfigError> {
-        let Ok(address) = self.to.name.parse() else {
-            return Ok(store::names::key(&self.to.name));
-        };
+    /// The name to which the destination is assigned, if the destination is a virtual IP.
+    async fn virtual_name(&self) -> Result<Option<String>, ProxyConfigError> {
+        let address = self.to.name.parse().ok().filter(|_| !self.to.is_query);
+        let Some(address) = address else { return Ok(None) };
         let resolver = self.handle.access();
         let read = || resolver.with_book(|acls| acls.addresses().name(address).map(str::to_owned));
         if read().is_none() {
             resolver.catch_up().await;
         }
-        read().ok_or(ProxyConfigError::UnknownAddress(address))
+        read().map(Some).ok_or(ProxyConfigError::UnknownAddress(address))
     }
 
     /// Runs the upstream's prepared query. Returns the endpoints in this datacenter, or else those

@@ -31,10 +31,9 @@ pub(super) async fn get<T: DeserializeOwned>(
     there: &str,
     target: String,
 ) -> Result<(String, T), ProxyConfigError> {
-    let resolver = handle.access();
-    let caller = resolver.elsewhere(&resolver.caller(caller)).await;
+    let caller = handle.access().caller(caller);
     let asked = Asked::http_as(&caller, "GET".into(), target, Bytes::new());
-    match handle.federation().pass(&caller, there, asked).await? {
+    match handle.pass_as(&caller, there, asked).await? {
         Replied::Http { status: 200, headers, body } => {
             let index = headers.into_iter().find(|(name, _)| name == "x-consul-index");
             let found = serde_json::from_slice(&body)?;
@@ -55,7 +54,9 @@ pub(super) async fn get<T: DeserializeOwned>(
 /// Trusting all of these CAs adds no risk: without ACLs, whoever can get a certificate in another
 /// datacenter can also change the local intentions.
 pub(super) async fn cas(handle: &AgentHandle) -> String {
-    if handle.access().is_controlled() {
+    // An adoption turns ACLs on before the datacenters share a CA.
+    let was_open = handle.access().with_book(|acls| acls.was_open() == Some(true));
+    if handle.access().is_controlled() && (!was_open || handle.own_host().enforces_hosts()) {
         return String::new();
     }
     let all = &handle.proxies().authorities;

@@ -81,8 +81,10 @@ impl WatchedState for FullSetupWatch {
 
     async fn look(&mut self) -> Result<Arc<FullSetup>, ProxyConfigError> {
         let setup = Arc::unwrap_or_clone(self.0.look().await?);
-        let revoked = self.0.handle.access().with_book(|acls| acls.revoked().tags().collect());
-        Ok(Arc::new(FullSetup { setup, revoked }))
+        let resolver = self.0.handle.access();
+        let revoked = resolver.with_book(|acls| acls.revoked().tags().collect());
+        let elsewhere = resolver.with_book(|acls| acls.revoked_elsewhere().clone());
+        Ok(Arc::new(FullSetup { setup, revoked, elsewhere }))
     }
 
     async fn wait(&mut self) {

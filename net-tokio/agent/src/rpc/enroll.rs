@@ -13,7 +13,7 @@ use quorate_core::{ClusterId, NodeId, signed::PublicKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use store::manage::{
     HostRequest,
-    ops::{Binary, CredentialRequest, Issued},
+    ops::{Binary, CredentialRequest, Issued, SiteRequest, Sites},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -46,6 +46,8 @@ pub enum EnrollRequest {
     Credential(Box<CredentialRequest>),
     /// Asks whether a new host would be enrolled. Version 0.6 closes the connection.
     DryRun(Box<HostRequest>),
+    /// Enrolls or confirms a secondary datacenter. Version 0.7 closes the connection.
+    Datacenter(Box<SiteRequest>),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -64,6 +66,9 @@ pub struct Candidate {
     /// Whether the host's version signs its gossip, unlike version 0.6.
     #[serde(default)]
     pub signs: bool,
+    /// Whether the host's version knows secure federations, unlike version 0.7.
+    #[serde(default)]
+    pub federates: bool,
 }
 
 /// What `join` finds on a host that is set up.
@@ -96,6 +101,7 @@ pub enum EnrollResponse {
     Issued(Box<Binary<Issued>>),
     /// The host of a dry run would be enrolled.
     Admissible,
+    Federated(SiteGrant),
     /// An HTTP status, and the reason.
     Failed(u16, String),
 }
@@ -183,6 +189,20 @@ pub struct Grant {
 
 // `Debug` omits the secrets.
 store::shows!(Grant { servers });
+
+/// What a server of the primary datacenter tells a secondary one.
+#[doc(hidden)]
+#[derive(Serialize, Deserialize)]
+pub struct SiteGrant {
+    /// All secure datacenters, the primary one included.
+    pub sites: Sites,
+    /// The keys of the WAN pool in Base64, the primary one first.
+    pub keys: Vec<String>,
+    /// The WAN gossip address and the server address of the primary's live servers.
+    pub servers: Vec<(SocketAddr, SocketAddr)>,
+}
+
+store::shows!(SiteGrant { servers });
 
 pub(crate) async fn send(stream: &mut dyn Duplex, message: &impl Serialize) -> io::Result<()> {
     let json = serde_json::to_vec(message)?;

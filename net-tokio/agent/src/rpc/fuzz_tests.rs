@@ -67,7 +67,14 @@ pub fn enrollments() -> Vec<Vec<u8>> {
         addresses,
         peers: Vec::new(),
     });
-    let candidate = Candidate { host: host.clone(), installation, cluster, agent, signs: true };
+    let candidate = Candidate {
+        host: host.clone(),
+        installation,
+        cluster,
+        agent,
+        signs: true,
+        federates: true,
+    };
     let all = [
         json!(EnrollRequest::Info),
         json!(EnrollRequest::Enroll(Box::new(candidate))),

@@ -81,7 +81,8 @@ impl Keys {
 
     /// Returns keys that share these certificates, but have a separate, empty keyring.
     pub fn with_own_ring(&self) -> Self {
-        Self { tls: self.tls.clone(), ..Self::default() }
+        let Self { tls, former_tls, former_reach, .. } = self.clone();
+        Self { tls, former_tls, former_reach, ..Self::default() }
     }
 
     /// Adds the certificates that this server has had before its adoption.
@@ -100,6 +101,13 @@ impl Keys {
     #[doc(hidden)]
     pub fn former_reach(&self) -> FormerReach {
         *self.former_reach.borrow()
+    }
+
+    /// Whether another datacenter has not got this one's new CA in an adoption, and so knows only
+    /// the former TLS settings.
+    pub(crate) fn is_former_towards(&self, datacenter: &str) -> bool {
+        self.former_reach() != FormerReach::Nobody
+            && self.tls().is_none_or(|tls| !tls.certificates.is_federated(datacenter))
     }
 
     /// Whether this enrolled server takes part in `adoption`. In the first phase, its CA may be

@@ -194,23 +194,26 @@ pub(crate) async fn open(
     stream: TcpStream,
     tls: Option<&ServerTls>,
     datacenter: &str,
+    is_near: bool,
     purpose: Purpose,
 ) -> io::Result<Connection> {
     let Some(tls) = tls else { return Ok(Connection::Plain(stream)) };
     let certificates = &tls.certificates;
     let name = &tls.server_name(datacenter);
     let settings = certificates.current();
+    // Another datacenter that is being adopted must show its former certificate until its link.
+    let knows_new_ca = tls.is_enrolled && (is_near || certificates.is_federated(datacenter));
     let opened = match purpose {
         // A certificate request uses TLS only if a CA is configured. Otherwise the gossip key
         // protects it.
         Purpose::Certificate if !settings.names_authorities() => {
             return Ok(Connection::Plain(stream));
         }
-        Purpose::Certificate if tls.is_enrolled => {
+        Purpose::Certificate if knows_new_ca => {
             certificates.connect_enrolled(stream, name, true).await
         }
         Purpose::Certificate => certificates.connect_as_stranger(stream, name).await,
-        _ if tls.is_enrolled && settings.verify_outgoing => {
+        _ if knows_new_ca && settings.verify_outgoing => {
             certificates.connect_enrolled(stream, name, false).await
         }
         // Servers that still await their certificates connect without TLS, because a new cluster

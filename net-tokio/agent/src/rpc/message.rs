@@ -47,6 +47,7 @@ const REMEMBERED: u32 = 15;
 /// that skips an unknown message, instead of closing the connection.
 pub(crate) const SINCE: u8 = 3;
 
+const TOKEN_HEADER: &str = "x-consul-token";
 /// Maximum number of headers in a forwarded request. Agents send two.
 const MAX_HEADERS: usize = 32;
 /// Maximum size of a forwarded request without its HTTP body.
@@ -74,6 +75,19 @@ pub enum Request {
     ForwardHistory(NodeId, Bytes),
     /// The request of another agent, which a server has got in a [`Request::Forward`].
     Relayed(Sender, Call),
+    /// A [`Request::Pass`] of a caller whose token is valid only in its own datacenter. Version 0.7
+    /// reads it as a request of the anonymous token.
+    Visit(Visitor, Box<Passed>),
+}
+
+/// Who is behind a [`Request::Visit`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[doc(hidden)]
+pub enum Visitor {
+    /// The caller with its local token, which goes only to a server of its own datacenter.
+    Local(Caller),
+    /// A host with these rules for reading nodes and services. Only servers may say that.
+    Host(String),
 }
 
 /// A server's answer.
@@ -164,8 +178,17 @@ impl Asked {
     /// explicitly, so that the remote agent does not substitute its own default token.
     #[doc(hidden)]
     pub fn http_as(caller: &Caller, method: String, target: String, body: Bytes) -> Self {
+        let mut asked = Self::Http { method, target, headers: Vec::new(), body };
+        asked.set_token(caller);
+        asked
+    }
+
+    /// Replaces the token of an HTTP request. A DNS query has none.
+    pub(crate) fn set_token(&mut self, caller: &Caller) {
+        let Self::Http { headers, .. } = self else { return };
         let token = if caller.secret().is_empty() { NOBODY } else { caller.secret() };
-        Self::Http { method, target, headers: vec![("x-consul-token".into(), token.into())], body }
+        headers.retain(|(name, _)| name != TOKEN_HEADER);
+        headers.push((TOKEN_HEADER.into(), token.into()));
     }
 
     /// Whether this request exceeds what an agent takes at its own HTTP or DNS port.
@@ -201,7 +224,15 @@ impl Request {
             Self::Store(call) => call.request.since(),
             Self::Forward(..) | Self::ForwardHistory(..) => store::versions::FORWARDING,
             Self::Relayed(..) => store::versions::SENDERS,
-            Self::Sign(_) | Self::Pass(..) | Self::History(_) => SINCE,
+            Self::Sign(_) | Self::Pass(..) | Self::Visit(..) | Self::History(_) => SINCE,
+        }
+    }
+
+    /// What this request forwards to a datacenter, if it is of that kind.
+    pub(crate) const fn passed(&self) -> Option<&Passed> {
+        match self {
+            Self::Pass(_, passed) | Self::Visit(_, passed) => Some(passed),
+            _ => None,
         }
     }
 
@@ -212,7 +243,7 @@ impl Request {
             Self::Store(call) | Self::Forward(_, call) | Self::Relayed(_, call) => {
                 matches!(call.request, server::Request::Query { after: Some(_), .. })
             }
-            Self::Pass(_, passed) => {
+            Self::Pass(_, passed) | Self::Visit(_, passed) => {
                 matches!(passed.asked, Asked::Http { .. }) && passed.asked.can_repeat()
             }
             Self::Sign(_) | Self::History(_) | Self::ForwardHistory(..) => false,
@@ -231,7 +262,7 @@ impl Request {
                     *after = None;
                 }
             }
-            Self::Pass(_, passed) => {
+            Self::Pass(_, passed) | Self::Visit(_, passed) => {
                 if let Asked::Http { target, .. } = &mut passed.asked
                     && (target.contains("index=") || target.contains("wait="))
                 {
@@ -314,6 +345,9 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
         }
         Request::Sign(wanted) => return encode(&(REQUEST, number, SIGN, wanted)),
         Request::Pass(caller, passed) => (encode(&(REQUEST, number, PASS, passed)), caller, None),
+        Request::Visit(visitor, passed) => {
+            return encode(&(REQUEST, number, PASS, passed, Caller::new(NOBODY), visitor));
+        }
         Request::History(question) => return encode(&(REQUEST, number, HISTORY, question)),
         Request::ForwardHistory(leader, question) => {
             return encode(&(REQUEST, number, FORWARD_HISTORY, leader, question));
@@ -358,7 +392,11 @@ fn decode_request(bytes: &[u8]) -> Option<Request> {
         SIGN => Request::Sign(decode_limited(rest)?.0),
         PASS => {
             let (passed, rest) = decode_limited(rest)?;
-            Request::Pass(decode_caller(rest)?.0, passed)
+            let (caller, rest) = decode_caller(rest)?;
+            match decode_limited(rest) {
+                Some((visitor, _)) if caller.secret() == NOBODY => Request::Visit(visitor, passed),
+                _ => Request::Pass(caller, passed),
+            }
         }
         HISTORY => Request::History(decode_limited(rest)?.0),
         FORWARD_HISTORY => {

@@ -55,7 +55,7 @@ impl RawConnection {
     ) -> io::Result<Self> {
         let purpose = Purpose::Everything;
         let stream = TcpStream::connect(to).await?;
-        let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
+        let connection = link::open(stream, keys.tls(), datacenter, true, purpose).await?;
         let ring = keys.get();
         let (rd, mut wr) =
             link::begin(connection, label, ring.as_ref(), purpose, Some(node)).await?;

@@ -80,8 +80,9 @@ impl Route {
         let datacenter = server.map_or("", |m| view.datacenter(m));
         let reads_id = server.is_some_and(|m| m.record.protocol.1 >= link::NODE_ID_SINCE);
         let node = reads_id.then_some(view.local_id);
-        link::set_timeout(&stream, purpose, datacenter == view.label.as_str());
-        let connection = link::open(stream, keys.tls(), datacenter, purpose).await?;
+        let is_near = datacenter == view.label.as_str();
+        link::set_timeout(&stream, purpose, is_near);
+        let connection = link::open(stream, keys.tls(), datacenter, is_near, purpose).await?;
         let shows_host = match purpose {
             // Without TLS, whoever has the gossip key could read the token.
             _ if matches!(connection, Connection::Plain(_)) => false,
@@ -160,7 +161,7 @@ impl Links {
     ) -> io::Result<(Reader, Writer)> {
         // While the servers join an adoption, each of them accepts the former settings. One that
         // refuses them is a phase ahead.
-        if self.keys.former_reach() == FormerReach::Servers {
+        if self.keys.former_reach() == FormerReach::Servers || self.is_unadopted(route.server) {
             let former = self.keys.former();
             let opened = Box::pin(self.connect_with(&former, route, purpose)).await;
             let is_down = |e: &io::Error| e.kind() == io::ErrorKind::TimedOut;
@@ -169,6 +170,13 @@ impl Links {
             }
         }
         self.connect_with(&self.keys, route, purpose).await
+    }
+
+    /// Whether a server is in another datacenter, which knows only the former TLS settings.
+    fn is_unadopted(&self, server: NodeId) -> bool {
+        let view = self.view.load();
+        let datacenter = view.by_id(server).map(|m| view.datacenter(m));
+        datacenter.is_some_and(|dc| dc != view.label.as_str() && self.keys.is_former_towards(dc))
     }
 
     /// Like [`Self::connect`], with the certificates of `keys`.

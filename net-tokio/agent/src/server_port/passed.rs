@@ -1,14 +1,18 @@
 //! Answers the whole HTTP and DNS requests that other agents pass to this server.
 
-use std::{fmt, sync::Weak};
+use std::{fmt, sync::Weak, time::Duration};
 
 use quorate_base::task::BoxFuture;
+use quorate_core::Knowledge;
 use store::{
-    access::{Caller, Sender},
+    access::{Caller, NOBODY, Sender},
     manage::{Manage, Managed, ops::CompareLinkedAcls},
     server,
 };
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, copy, duplex, sink};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, copy, duplex, sink},
+    time::{Instant, sleep},
+};
 
 use super::ServerPort;
 use crate::{
@@ -16,10 +20,14 @@ use crate::{
     leader::LeaderClient,
     rpc::{
         link::{Reader, Writer},
-        message::{Asked, Passed, Replied, Response},
+        message::{Asked, Replied, Request, Response, Visitor},
         stream::{PART_BYTES, pump},
     },
 };
+
+/// The longest time for which a request from another datacenter waits for this server's catalog.
+const START_WAIT: Duration = Duration::from_secs(2);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 type Answer<'a> = BoxFuture<'a, Replied>;
 
@@ -57,10 +65,10 @@ pub trait Answers: fmt::Debug + Send + Sync {
 pub(super) async fn answer(
     port: &ServerPort,
     sender: &Sender,
-    caller: &Caller,
-    passed: Passed,
+    request: Request,
     is_near: bool,
 ) -> Response {
+    let Some(passed) = request.passed() else { return forbidden() };
     let is_client = is_near && !sender.is_server();
     if passed.asked.is_too_large() || is_client && is_from_replica(&passed.asked) {
         return forbidden();
@@ -71,8 +79,22 @@ pub(super) async fn answer(
             return refused();
         }
         let Some(all) = port.federation.datacenters() else { return refused() };
-        return all.ask(caller, passed).await;
+        return all.ask(port.access.depart(request).await).await;
     }
+    if !is_near && passed.asked != Asked::Ping {
+        until_started(port).await;
+    }
+    let mut guest = None;
+    let (caller, passed) = match request {
+        Request::Pass(caller, passed) => (caller, passed),
+        Request::Visit(Visitor::Host(rules), mut passed) if !is_near => {
+            guest = port.access.welcome(&rules, &mut passed);
+            (Caller::new(NOBODY), passed)
+        }
+        Request::Visit(_, passed) => (Caller::new(NOBODY), passed),
+        _ => return forbidden(),
+    };
+    let caller = guest.as_ref().map_or(&caller, |guest| &guest.caller);
     match (passed.asked, port.answers.upgrade()) {
         (Asked::Ping, _) => Response::Passed(Replied::Pong),
         (asked, Some(answers)) if is_near && !answers.is_for_clients(&asked) => forbidden(),
@@ -84,6 +106,15 @@ pub(super) async fn answer(
         }
         // The HTTP and DNS handler (`answers`) is missing while this agent starts or stops.
         (_, None) => refused(),
+    }
+}
+
+/// A restarted server is back in the WAN pool before it has its catalog, and would answer lookups
+/// with errors meanwhile. Its own clients wait for the same moment.
+async fn until_started(port: &ServerPort) {
+    let end = Instant::now() + START_WAIT;
+    while port.servers.view.load().knowledge() == Knowledge::Starting && Instant::now() < end {
+        sleep(START_POLL_INTERVAL).await;
     }
 }
 

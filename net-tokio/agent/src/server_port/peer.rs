@@ -6,7 +6,7 @@ use quorate_catalog::view::View;
 use quorate_core::{NodeId, wire::Keyring};
 use store::access::{HostProof, Sender};
 
-use crate::{acl::AclResolver, rpc::keys::Keys};
+use crate::{acl::AclResolver, federation::Federation, rpc::keys::Keys};
 
 /// What the TLS handshake has proven about an agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +55,19 @@ impl Peer {
             None => self.ip.to_string(),
         };
         Sender::new(self.is_server(view), self.host.clone(), label).at(self.ip)
+    }
+
+    /// Whether the agent is a server of a datacenter that an operator has removed. Such a server is
+    /// pruned from the WAN pool, so one that is no member any more counts, too.
+    pub(super) fn is_of_removed_datacenter(&self, federation: &Federation) -> bool {
+        if self.is_near {
+            return false;
+        }
+        let Some((wan, id)) = federation.datacenters().zip(self.named) else { return false };
+        let removed = wan.removed();
+        let view = wan.node().view();
+        let datacenter = view.by_id(id).map(|m| view.datacenter(m).to_ascii_lowercase());
+        !removed.is_empty() && datacenter.is_none_or(|name| removed.contains(&name))
     }
 
     /// Whether the connection has outlived the agent's eviction: the agent is no enrolled host, and

@@ -52,8 +52,8 @@ pub(super) async fn respond(
             answer_call(port, original, call).await
         }
         Request::Relayed(..) => server::Response::NotLeader.into(),
-        Request::Pass(caller, passed) => {
-            passed::answer(port, &sender, &caller, *passed, is_near).await
+        Request::Pass(..) | Request::Visit(..) => {
+            passed::answer(port, &sender, request, is_near).await
         }
         Request::History(question) => {
             port.history_sync.answer(&port.history_sync.vet(&sender, question))

@@ -290,10 +290,12 @@ impl<'a> Lookup<'a> {
             reply.authorities.push(self.soa());
         }
         let falls_back = reply.code != ResponseCode::NoError && has_fallback;
+        let may_read_virtual = |name: &str| {
+            let service = store::addresses::split_remote(name).map_or(name, |(_, service)| service);
+            self.who.may(Kind::Service, service, Access::Read)
+        };
         match target {
-            QueryTarget::Virtual(name) if self.who.may(Kind::Service, &name, Access::Read) => {
-                Outcome::Virtual(name, reply)
-            }
+            QueryTarget::Virtual(name) if may_read_virtual(&name) => Outcome::Virtual(name, reply),
             // Reply without asking another datacenter in two cases: the caller has supplied the
             // prepared query, and wants only its local result; or this agent has only part of the
             // catalog.

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hickory_proto::rr::{DNSClass, Name, RecordType};
-use store::access::Who;
+use store::{access::Who, addresses::split_remote};
 
 use super::{
     answer::{Context, Lookup, Question},
@@ -53,6 +53,7 @@ pub fn meaning(zone: &Zone, view: &View, who: &Who, text: &str) -> Meaning {
             Meaning::Connect(likely_service(&lookup, &asked))
         }
         QueryTarget::Service(asked) => service(&lookup, &asked),
+        QueryTarget::Virtual(name) if split_remote(&name).is_some() => Meaning::Other,
         QueryTarget::Virtual(service) => Meaning::Virtual(service),
         QueryTarget::Node(node) => {
             Meaning::Node(lookup.find_node(&node).map_or(node, |m| m.record.name.to_string()))
@@ -64,6 +65,50 @@ pub fn meaning(zone: &Zone, view: &View, who: &Who, text: &str) -> Meaning {
         | QueryTarget::Datacenter(_)
         | QueryTarget::Nothing => Meaning::Malformed,
     }
+}
+
+/// A DNS name in another datacenter.
+#[doc(hidden)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteName {
+    /// The datacenter, in lower case.
+    pub datacenter: String,
+    /// The service in the name, whatever its tags are. Empty for a node or a prepared query.
+    pub service: String,
+    /// Whether the name is that of a virtual IP.
+    pub is_virtual: bool,
+}
+
+/// What `text` asks for, if it is a name in another datacenter.
+#[doc(hidden)]
+pub fn remote(zone: &Zone, text: &str) -> Option<RemoteName> {
+    let name = dns_name(text)?;
+    let datacenter = match zone.parse(&name) {
+        ParsedName::Inside(_, _, QueryTarget::Elsewhere(datacenter)) => datacenter,
+        ParsedName::Inside(_, _, QueryTarget::Virtual(name)) => {
+            let (datacenter, service) = split_remote(&name)?;
+            let [datacenter, service] = [datacenter, service].map(str::to_owned);
+            return Some(RemoteName { datacenter, service, is_virtual: true });
+        }
+        _ => return None,
+    };
+    let mut theirs = zone.clone();
+    theirs.datacenter.clone_from(&datacenter);
+    let service = match theirs.parse(&name) {
+        ParsedName::Inside(_, _, QueryTarget::Service(asked)) => usual_service(&asked).to_owned(),
+        _ => String::new(),
+    };
+    Some(RemoteName { datacenter, service, is_virtual: false })
+}
+
+/// The service in a name, unless the service's own name has dots.
+fn usual_service(asked: &ServiceName) -> &str {
+    let name = match asked {
+        ServiceName::Port(name, _) => return usual_service(name),
+        ServiceName::Underscored { name, .. } => name.split("._").next(),
+        ServiceName::Plain(text) | ServiceName::Secure(text) => text.rsplit('.').next(),
+    };
+    name.unwrap_or_default()
 }
 
 fn service(lookup: &Lookup<'_>, asked: &ServiceName) -> Meaning {
@@ -80,11 +125,11 @@ fn service(lookup: &Lookup<'_>, asked: &ServiceName) -> Meaning {
 fn likely_service(lookup: &Lookup<'_>, asked: &ServiceName) -> String {
     let name = match asked {
         ServiceName::Port(name, _) => return likely_service(lookup, name),
-        ServiceName::Underscored { name, .. } => name.split("._").next(),
+        ServiceName::Underscored { .. } => None,
         ServiceName::Plain(text) | ServiceName::Secure(text) => {
             let mut names = lookup.readings(text).map(|(name, _)| name);
-            names.find(|name| lookup.readable(name, false).is_some()).or(text.rsplit('.').next())
+            names.find(|name| lookup.readable(name, false).is_some())
         }
     };
-    name.unwrap_or_default().to_owned()
+    name.unwrap_or_else(|| usual_service(asked)).to_owned()
 }

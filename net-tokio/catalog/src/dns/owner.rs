@@ -55,7 +55,9 @@ impl Zone {
                 name.into_iter().map(Owner::Node).collect()
             }
             QueryTarget::Service(name) => services(view, &name),
-            QueryTarget::Virtual(service) => vec![Owner::Service(service)],
+            QueryTarget::Virtual(service) if store::addresses::split_remote(&service).is_none() => {
+                vec![Owner::Service(service)]
+            }
             QueryTarget::Prepared(query) => vec![Owner::PreparedQuery(query)],
             _ => Vec::new(),
         }

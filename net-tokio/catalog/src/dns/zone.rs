@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hickory_proto::rr::Name;
 use serde::{Deserialize, Serialize};
+use store::addresses::remote_name;
 
 use super::{DnsConfig, ServiceTtl, SoaConfig};
 use crate::view::AgentInfo;
@@ -90,7 +91,8 @@ pub enum QueryTarget {
     Addr(IpAddr),
     /// A prepared query. The name is in lower case.
     Prepared(String),
-    /// The virtual address of a service. The name is in lower case.
+    /// The virtual address of a service. The name is in lower case. For a service of another
+    /// datacenter, it is `DATACENTER/SERVICE`.
     Virtual(String),
     /// A name in another datacenter. The string is that datacenter.
     Elsewhere(String),
@@ -286,9 +288,11 @@ impl Zone {
         let parts = &texts[..at];
         let target = match (self.place(&texts[at + 1..]), texts[at], parts) {
             (Location::Nowhere, ..) => return nothing,
-            // Virtual IPs of other datacenters are not served, because the local proxy would take
-            // them for services of this datacenter.
-            (Location::There(_), "virtual", _) => return nothing,
+            // The local proxy knows only the virtual IPs of this datacenter, so a service of
+            // another datacenter gets one here.
+            (Location::There(datacenter), "virtual", [_, ..]) => {
+                QueryTarget::Virtual(remote_name(&datacenter, &parts.join(".")))
+            }
             // Forward names of other datacenters, except `HEX.addr`: that name encodes the IP
             // address, so this agent can answer it.
             (Location::There(datacenter), kind, _) if kind != "addr" => {

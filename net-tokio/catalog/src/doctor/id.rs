@@ -210,12 +210,14 @@ findings! {
     PermissionDenied "permission-denied" Fault [];
     PortBlocked "port-blocked" Fault [StopsCatalog, FixNamesPort];
     PortDiffers "port-differs" Advice [];
+    PrimaryRefuses "primary-refuses" Fault [Causes(ReplicationFailed)];
     ProxyDetached "proxy-detached" Fault [StopsProxy];
     ProxyDown "proxy-down" Fault [OfServices];
     ProxyPort "proxy-port" Fault [];
     ProxyToken "proxy-token" Fault [RejoinIfEnrolled, StopsProxy, Causes(ProxyDown)];
     QuorumLost "quorum-lost" Fault [Absence];
     ReloadFailed "reload-failed" Fault [];
+    ReplicationFailed "replication-failed" Fault [];
     ReportWithheld "report-withheld" Advice [];
     RequestFails "request-fails" Fault [];
     ResolverDiffers "resolver-differs" Fault [];
@@ -240,7 +242,7 @@ findings! {
     UserUnknown "user-unknown" Fault [];
     VirtualIpsUnreachable "virtual-ips-unreachable" Fault [];
     VoterUnknown "voter-unknown" Fault [];
-    WanUnreachable "wan-unreachable" Fault [];
+    WanUnreachable "wan-unreachable" Fault [Causes(ReplicationFailed)];
     WatchFailed "watch-failed" Fault [];
     WebProxy "web-proxy" Advice [];
 }

@@ -40,7 +40,7 @@ pub(super) fn mistake(
     let readable = |name: &str| view.services.get_if(name, false, sees);
     let forms = format!(
         "use [TAG.]SERVICE.service.{domain}, SERVICE.virtual.{domain}, NODE.node.{domain} or \
-         QUERY.query.{domain}; only virtual names cannot have another datacenter before .{domain}"
+         QUERY.query.{domain}; each can have another datacenter before .{domain}"
     );
     let (cause, fix) = match meaning {
         Meaning::Outside => (format!("the name is not in this agent's domain .{domain}"), forms),

@@ -15,7 +15,7 @@ use super::{
     records::removal,
     refused::unsigned_hosts,
     report::{
-        NoticeKind, Port, PortTest, Reach, Report, Response, Survey,
+        Notice, NoticeKind, Port, PortTest, Reach, Report, Response, SERVER_PORT_CLOSED, Survey,
         subject::{CATALOG_MISSING, CERTIFICATE_EARLY, STARTING},
         subject::{IN_DOUBT, LEFT_CLUSTER},
     },
@@ -358,6 +358,12 @@ fn blocked(survey: &Survey, test: &PortTest, end: &str) -> Finding {
     Finding { is_observable, ..finding }
 }
 
+/// The repair for datacenters that refuse each other's certificates or WAN keys.
+const RESTORE_TRUST: &str = "if the secondary datacenter is from an invitation, create another \
+    with 'quorate invite -datacenter=NAME' in the primary, and run 'quorate join' with it on a \
+    server of the secondary. Otherwise, give all servers the same WAN key ('quorate keyring \
+    -list'), and certificates from a CA that the others trust";
+
 /// Reports agents that have trouble reaching the servers of other datacenters. Those servers are
 /// not asked for reports, so a firewall cannot be told from an outage.
 fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
@@ -368,10 +374,12 @@ fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
             continue;
         }
         let mut failed = Vec::new();
+        let mut rejecting = Vec::new();
         let is_remote = |t: &&PortTest| t.port == Port::Wan && survey.view.member(t.to).is_none();
         for test in report.tests.iter().filter(is_remote) {
             match test.reach {
                 Reach::Refused | Reach::Unreachable => failed.push(test.addr),
+                Reach::Rejected => rejecting.push(test.addr),
                 Reach::NoDatagrams | Reach::NoLargeDatagrams | Reach::Lossy => {
                     let end = format!("of {} in another datacenter", test.addr.ip());
                     let finding = blocked(survey, test, &end).on(m);
@@ -381,14 +389,40 @@ fn datacenters(survey: &Survey, found: &mut Vec<Finding>) {
             }
         }
         let silent = report.notices.iter().filter(|n| n.kind == NoticeKind::SilentDatacenter);
-        let silent: Vec<_> = silent.map(|notice| &notice.subject).collect();
-        let cause = match (&silent[..], &failed[..]) {
+        // Gossip takes a while to notice that a server is down, so its port's test counts more.
+        let is_down = |n: &&Notice| {
+            n.detail.is_empty() || n.detail == SERVER_PORT_CLOSED && !failed.is_empty()
+        };
+        let (silent, explained): (Vec<_>, Vec<_>) = silent.partition(is_down);
+        found.extend(explained.iter().map(|notice| refusing_datacenter(notice).on(m)));
+        let silent: Vec<_> = silent.iter().map(|notice| &notice.subject).collect();
+        let (cause, fix) = match (&silent[..], &failed[..]) {
             ([], []) => continue,
-            ([], _) => format!("it does not reach {} in another datacenter", listed(failed)),
-            _ => format!("no server of the datacenter {} answers", listed(silent)),
+            ([], _) => (format!("it does not reach {} in another datacenter", listed(failed)), fix),
+            _ if rejecting.is_empty() => {
+                (format!("no server of the datacenter {} answers", listed(silent)), fix)
+            }
+            _ => {
+                let (silent, rejecting) = (listed(silent), listed(rejecting));
+                let why = format!("{rejecting} does not accept this server's WAN key");
+                (format!("no server of the datacenter {silent} answers: {why}"), RESTORE_TRUST)
+            }
         };
         found.push(Finding::new(FindingId::WanUnreachable, cause, fix).on(m));
     }
+}
+
+/// The finding for a datacenter whose servers run, but do not answer on their server port.
+fn refusing_datacenter(Notice { subject: there, detail, .. }: &Notice) -> Finding {
+    let (why, fix) = match detail.as_str() {
+        SERVER_PORT_CLOSED => (
+            "they gossip, but their server port is closed to this server".to_owned(),
+            "open TCP port 8300 between all servers; 'quorate members -wan' lists them",
+        ),
+        error => (format!("the handshake with one fails: {error}"), RESTORE_TRUST),
+    };
+    let cause = format!("no server of the datacenter {there} answers: {why}");
+    Finding::new(FindingId::WanUnreachable, cause, fix)
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ pub const NAME: &str = "name";
 pub(super) const INSTANCES: &str = "instances";
 /// The name of the step at which a connection is allowed or denied.
 pub const INTENTION: &str = "intention";
+pub(super) const DESTINATIONS_PROXY: &str = "destination's proxy";
 /// The name of the last step, which the CLI also probes.
 pub const LISTENING_PORT: &str = "listening port";
 
@@ -49,7 +50,7 @@ const STEPS: [Step; 7] = [
     Step { name: INSTANCES, is_of_mesh: false, examine: instances },
     Step { name: "caller's proxy", is_of_mesh: true, examine: callers_proxy },
     Step { name: INTENTION, is_of_mesh: true, examine: intention },
-    Step { name: "destination's proxy", is_of_mesh: true, examine: destinations_proxy },
+    Step { name: DESTINATIONS_PROXY, is_of_mesh: true, examine: destinations_proxy },
     Step { name: LISTENING_PORT, is_of_mesh: false, examine: listening_port },
 ];
 

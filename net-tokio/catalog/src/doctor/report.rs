@@ -91,7 +91,8 @@ pub enum NoticeKind {
     OutboundFails,
     /// The last scheduled snapshot, or its command, has failed.
     SnapshotFails,
-    /// A datacenter does not answer.
+    /// A datacenter does not answer. The detail is the error of a handshake with one of its
+    /// servers, `SERVER_PORT_CLOSED`, or empty.
     SilentDatacenter,
     /// A limit keeps the agent from storing more members or catalog records. The subject is the
     /// setting for that limit.
@@ -113,6 +114,10 @@ pub struct Notice {
     /// More about the problem, usually an error message. Its meaning depends on `kind`.
     pub detail: String,
 }
+
+/// The detail of [`NoticeKind::SilentDatacenter`] if its servers gossip, but accept no connection.
+#[doc(hidden)]
+pub const SERVER_PORT_CLOSED: &str = "server port closed";
 
 /// The first 256 characters of a text.
 pub fn shortened(text: &str) -> String {
@@ -171,6 +176,12 @@ pub mod subject {
     pub const ROTATION_WAITING: &str = FindingId::RotationWaiting.as_str();
     /// An adoption has begun, and is not done. The detail says what it waits for.
     pub const ADOPTION_UNFINISHED: &str = FindingId::AdoptionUnfinished.as_str();
+    /// The leader of a secondary datacenter cannot confirm its link with the primary datacenter.
+    /// The notice's detail is the error, with the repair.
+    pub const PRIMARY_REFUSES: &str = FindingId::PrimaryRefuses.as_str();
+    /// A secondary datacenter cannot copy the ACLs and intentions of the primary datacenter. The
+    /// notice's detail is the error.
+    pub const REPLICATION_FAILED: &str = FindingId::ReplicationFailed.as_str();
     /// A server has refused the token of a running agent. The notice's detail is that agent's node
     /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";

@@ -8,10 +8,13 @@ use std::{
 use serde::{Deserialize, Serialize};
 use store::access::{Access, Kind, Whole};
 
-pub use super::name::DnsReply;
+pub use super::{
+    datacenters::{Barrier, Remote, RemoteInstance},
+    name::DnsReply,
+};
 use super::{
     finding::{Finding, SET_DNS_TOKEN, listed, merge},
-    id::{FindingId, Severity},
+    id::{FindingId, Property, Severity},
     name,
     observation::{Denial, Observation, Way},
     obstacles::answering,
@@ -58,6 +61,8 @@ pub struct Inquiry {
     pub dns_lacks: Option<&'static str>,
     /// Whether `service` is used through the mesh, or has intentions of its own.
     pub is_protected: bool,
+    /// What the other datacenter says, if the name is in one.
+    pub remote: Option<Remote>,
 }
 
 /// The removal of a service's last instance.
@@ -108,6 +113,9 @@ pub enum Contact {
 pub struct Trace {
     /// The service behind the name, or empty.
     pub service: String,
+    /// The datacenter in the name, unless that is the agent's own.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub datacenter: Option<String>,
     /// Whether the path leads through the mesh.
     #[serde(rename = "Mesh")]
     pub is_mesh: bool,
@@ -138,6 +146,13 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     let known = Evidence::new(survey, &found);
     let route = route(&known, asked, reader);
     let mut steps = known.follow(&route);
+    let remote = asked.remote.as_ref();
+    if let Some((name, findings)) =
+        remote.and_then(|remote| remote.failing_step(&known, &asked.service, &asked.reply))
+        && let Some(step) = steps.iter_mut().find(|step| step.name == name)
+    {
+        step.findings.extend(findings);
+    }
     for step in &mut steps {
         step.findings = merge(step.findings.drain(..).filter(|f| reader.may_read(f)));
         step.findings.iter_mut().for_each(|f| add_details(f, asked, reader));
@@ -156,8 +171,12 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
             && f.services.is_empty()
             && f.nodes.iter().any(|node| ends.contains(node.as_str()))
     };
-    let others =
-        found.iter().filter(|f| f.is_about(&asked.service) || is_on_path(f)).filter(is_new);
+    // A local service with the same name has nothing to do with one in another datacenter.
+    let is_of_service = |f: &Finding| {
+        let is_of_callers = f.is(FindingId::MeshFailing) || f.has(Property::RevealsIntentions);
+        f.is_about(&asked.service) && (remote.is_none() || route.is_virtual && is_of_callers)
+    };
+    let others = found.iter().filter(|f| is_of_service(f) || is_on_path(f)).filter(is_new);
     let reported: BTreeSet<_> = survey.reports().map(|(m, _)| m.record.id).collect();
     let is_examined =
         |m: &Member| reported.contains(&m.record.id) && reader.sees_inside(m.record.name.as_str());
@@ -165,9 +184,10 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     let mut hosts = healthy.iter().map(|(m, _)| *m).chain(route.hosts.iter().copied());
     let mut trace = Trace {
         service: asked.service.clone(),
+        datacenter: remote.map(|remote| remote.datacenter.clone()),
         is_mesh: asked.way == Way::Mesh,
         is_complete: !route.hosts.is_empty()
-            && !matches!(asked.meaning, Meaning::Other)
+            && (remote.is_some() || !matches!(asked.meaning, Meaning::Other))
             && hosts.all(|m| m.external.is_some() || is_examined(m)),
         is_protected: asked.is_protected,
         findings: merge(others.cloned()),
@@ -201,7 +221,9 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
             trace.addresses.extend(all);
         }
     }
-    if asked.way == Way::Direct {
+    if let Some(remote) = remote {
+        add_remote_instances(&mut trace, remote);
+    } else if asked.way == Way::Direct {
         let is_tcp = |m: &Member, i: &Instance| {
             let udp = Observation::UdpOnly { id: i.id().to_owned() };
             i.port != 0 && !i.has_tag("udp") && !known.observed(m).contains(&udp)
@@ -229,6 +251,26 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
     trace
 }
 
+/// Adds the ports and the further addresses of the instances in another datacenter.
+fn add_remote_instances(trace: &mut Trace, remote: &Remote) {
+    if remote.is_virtual || trace.addresses.is_empty() {
+        return;
+    }
+    let healthy = remote.instances.iter().filter(|one| one.is_healthy);
+    // With `translate_wan_addrs`, programs get other addresses than the catalog has.
+    let is_answered = |one: &&RemoteInstance| {
+        one.address.parse().is_ok_and(|ip| trace.addresses.contains(&ip)) && one.port != 0
+    };
+    let ports = healthy.clone().filter(is_answered).map(|one| ExpectedPort {
+        node: one.node.clone(),
+        address: one.address.clone(),
+        port: one.port,
+        ..ExpectedPort::default()
+    });
+    trace.ports = ports.take(MAX_PROBED_PORTS).collect();
+    trace.addresses.extend(healthy.filter_map(|one| one.address.parse::<IpAddr>().ok()));
+}
+
 /// Adds what only the local agent's history and tokens show.
 fn add_details(f: &mut Finding, asked: &Inquiry, reader: Reader<'_>) {
     let service = &asked.service;
@@ -237,7 +279,7 @@ fn add_details(f: &mut Finding, asked: &Inquiry, reader: Reader<'_>) {
     {
         f.cause += &format!("; for {service}, that token lacks {permission}");
     }
-    if !f.is(FindingId::NoInstance) {
+    if !f.is(FindingId::NoInstance) || asked.remote.is_some() {
         return;
     }
     if !reader.who.may_whole(Whole::Operator, Access::Read) {
@@ -295,6 +337,9 @@ fn untested(asked: &Inquiry, healthy: &[(&Member, &Instance)]) -> Vec<String> {
     if asked.reply == DnsReply::Unknown {
         all.push("whether DNS answers this name".to_owned());
     }
+    if let Some(Remote { datacenter, .. }) = &asked.remote {
+        all.push(format!("the hosts in {datacenter}: run this command there, too"));
+    }
     // The kernel completes the handshake of a TCP check, even for a program that hangs.
     let unchecked = healthy
         .iter()
@@ -334,6 +379,7 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
     let sees = |m: &Member| reader.who.may(Kind::Node, m.record.name.as_str(), Access::Read);
     let sees_all = view.nodes().all(sees);
     let mut instances = match &asked.meaning {
+        _ if asked.remote.is_some() => Vec::new(),
         Meaning::Service(_, selected) if asked.is_dns_name => {
             selected.iter().filter_map(|i| Some((view.by_id(i.node)?, i.clone()))).collect()
         }
@@ -343,7 +389,8 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
     let clients = asked.sources.iter().filter_map(|source| view.services.listing(source));
     let hosts = clients.flat_map(|service| service.nodes()).chain([view.local_id]);
     let hosts: BTreeMap<_, _> = hosts.filter_map(|id| Some((id, view.member(id)?))).collect();
-    let is_virtual = matches!(asked.meaning, Meaning::Virtual(_));
+    let is_virtual = matches!(asked.meaning, Meaning::Virtual(_))
+        || asked.remote.as_ref().is_some_and(|remote| remote.is_virtual);
     let is_answered = matches!(asked.reply, DnsReply::Found(_));
     let mistake = match &asked.meaning {
         _ if is_answered => None,
@@ -361,6 +408,7 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
         service: &asked.service,
         // A virtual name resolves without instances, so its answer proves nothing.
         needs_instance: !asked.service.is_empty()
+            && asked.remote.is_none()
             && mistake.is_none()
             && (is_virtual || !is_answered || !instances.is_empty())
             && (sees_all || !instances.is_empty()),
@@ -368,6 +416,7 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
     };
     route.name_faults = match mistake {
         Some(mistake) => vec![mistake],
+        None if asked.remote.is_some() => Vec::new(),
         None => name::unanswered(known, &route, &asked.meaning, &asked.reply),
     };
     if let (Meaning::Outside, Some(own)) = (&asked.meaning, view.local()) {

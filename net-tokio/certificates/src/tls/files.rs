@@ -2,6 +2,7 @@
 
 use std::{
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
@@ -24,6 +25,7 @@ use super::{
     ca::is_generated,
     diagnosis::about,
     direct::{Direct, Side},
+    federated::POOL,
     keys, now,
     pem::{self, PemError},
     signer::parse,
@@ -110,6 +112,7 @@ type Verifier = Arc<dyn ServerCertVerifier>;
 pub(super) type ForCheck = (Option<Verifier>, Option<Arc<CertifiedKey>>);
 
 /// The parsed content of the files that [`TlsSettings`] names.
+#[derive(Default)]
 pub(super) struct Files {
     /// The raw bytes of all certificates and keys that were read, which are compared to detect
     /// changes.
@@ -118,6 +121,8 @@ pub(super) struct Files {
     /// How many of `cas`, from the first, come from `ca_file` or `ca_path`. The cluster has sent
     /// the others.
     configured_cas: usize,
+    /// Which of `cas` are those of a secure federation, which count only for their datacenters.
+    pub(super) federated_cas: Range<usize>,
     /// The certificate of this agent, with its key.
     pub(super) own: Option<Arc<CertifiedKey>>,
     /// When this agent's certificate expires.
@@ -187,19 +192,23 @@ impl Files {
             cas.sort();
             cas.retain(|path| !fs::is_dir(path));
         }
-        let mut files =
-            Self { bytes: vec![], cas: vec![], configured_cas: 0, own: None, expires: None };
+        let mut files = Self::default();
         for path in &cas {
             let bytes = read(path)?;
             files.cas.extend(certificates(path, &bytes)?);
             files.bytes.push(bytes);
         }
         files.configured_cas = files.cas.len();
-        for cas in others.values().chain(&settings.ca_text) {
+        let given = settings.ca_text.iter().map(|cas| ("", cas));
+        for (source, cas) in others.iter().map(|(name, cas)| (name.as_str(), cas)).chain(given) {
+            let start = files.cas.len();
             // Parse each certificate separately, so that a damaged one does not discard the rest.
             let read = cas.split_inclusive("END CERTIFICATE-----").map(pem::certificates);
             files.cas.extend(read.flatten().flatten());
             files.bytes.push(cas.clone().into_bytes());
+            if source == POOL {
+                files.federated_cas = start..files.cas.len();
+            }
         }
         if let Some(path) = &settings.issued {
             let unsaved = UNSAVED.get().locked().get(path).and_then(Weak::upgrade);

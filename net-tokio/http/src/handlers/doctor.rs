@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_agent::{
-    doctor::{WholeReports, inquire},
+    doctor::{WholeReports, inquire_anywhere},
     servers::StoreError,
 };
 use quorate_catalog::{
@@ -203,7 +203,8 @@ pub(crate) async fn path(server: &ServerState, call: &Call<'_>) -> Result<Reply,
         }
         _ => (None, None),
     };
-    let inquiry = inquire(server, &who, call.param).await.map_err(ApiError::internal)?;
+    let inquiry = inquire_anywhere(server, &who, call.caller, call.param).await;
+    let inquiry = inquiry.map_err(ApiError::internal)?;
     let work: Work = Arc::new(move |handle, view, call| {
         if !call.spend(view.node_count() * ELEMENT + view.services.instance_count() * LOOKUP) {
             return Ok(Reply::default());

@@ -4,15 +4,20 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper::{HeaderMap, Method, Uri};
 use quorate_agent::{
-    enrollment::{Adopts, Invitation},
+    enrollment::{Adopts, Invitation, awaits_clients},
     handle::AgentHandle,
+    keyring::shares_key_with_wan,
     rpc::keys::FormerReach,
 };
 use quorate_catalog::view::View;
 use quorate_certificates::{issuer::now, tls::issued_authorities};
 use quorate_core::Role;
 use quorate_host::random;
-use store::manage::{InvitationTerms, ops::CreateInvitation};
+use serde_json::Value;
+use store::manage::{
+    InvitationTerms,
+    ops::{CreateInvitation, InviteDatacenter, Refusal, RequestRotation},
+};
 
 use crate::{body, call::Call, error::ApiError, forward, reply::Reply};
 
@@ -20,15 +25,25 @@ const DEFAULT_TTL_MS: u64 = 3_600_000;
 /// The value of `Uses` for an unlimited invitation.
 const UNLIMITED: i64 = -1;
 
-/// The terms in a body, and the addresses for the token.
-fn parse(body: &[u8]) -> Result<(InvitationTerms, Vec<String>), ApiError> {
+/// What a body asks for.
+struct Wanted {
+    terms: InvitationTerms,
+    /// The addresses for the token.
+    addresses: Vec<String>,
+    /// The datacenter to admit, in place of hosts.
+    datacenter: Option<String>,
+}
+
+fn parse(body: &[u8]) -> Result<Wanted, ApiError> {
     let mut terms = InvitationTerms { ttl_ms: DEFAULT_TTL_MS, uses: Some(1), ..Default::default() };
     let mut addresses = Vec::new();
+    let mut datacenter = None;
     body::read(if body.is_empty() { b"{}" } else { body }, |name, field| {
         match name {
             "server" => terms.is_server = field.flag()?.unwrap_or_default(),
             "services" => terms.services = field.texts()?,
             "addresses" => addresses = field.texts()?,
+            "datacenter" => datacenter = field.text()?,
             "ttl" => {
                 let ms = field.duration()?.map(|ttl| ttl.as_millis().try_into().unwrap_or(0));
                 terms.ttl_ms = ms.unwrap_or(DEFAULT_TTL_MS);
@@ -45,7 +60,7 @@ fn parse(body: &[u8]) -> Result<(InvitationTerms, Vec<String>), ApiError> {
         let most = Invitation::MAX_SERVERS;
         return Err(ApiError::Parameter(format!("an invitation has at most {most} addresses")));
     }
-    Ok((terms, addresses))
+    Ok(Wanted { terms, addresses, datacenter })
 }
 
 /// An IP address or a host name, with its own port or with this one.
@@ -72,7 +87,7 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         ApiError::Parameter(why.into())
     };
     let store = handle.store();
-    let (mut terms, addresses) = parse(call.body)?;
+    let Wanted { mut terms, addresses, datacenter } = parse(call.body)?;
     let Role::Server { port, .. } = handle.info.role else {
         let uri = Uri::from_static("/v1/quorate/invitation");
         let request = forward::RemoteRequest {
@@ -95,22 +110,55 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     }
     let mut servers: Vec<_> =
         addresses.iter().map(|text| with_port(text, port)).collect::<Result<_, _>>()?;
+    let live: Vec<SocketAddr> = match (&datacenter, handle.datacenters()) {
+        (None, _) => handle.view().live_servers().filter_map(View::server_addr).collect(),
+        (Some(_), Some(wan)) => wan.addresses(&info.datacenter).iter().map(|at| at.1).collect(),
+        (Some(_), None) => {
+            let why = "this server is not in the WAN pool; give it a free 'ports.serf_wan'";
+            return Err(ApiError::Parameter(why.into()));
+        }
+    };
     if servers.is_empty() {
-        let view = handle.view();
-        let live = view.live_servers().filter_map(View::server_addr);
-        servers.extend(live.take(Invitation::MAX_SERVERS).map(|addr| addr.to_string()));
+        servers.extend(live.iter().take(Invitation::MAX_SERVERS).map(ToString::to_string));
     }
     let mut secret = [0; 16];
     random::fill(&mut secret).map_err(ApiError::internal)?;
-    let mut invitation = Invitation::new(terms.is_server, servers, &info.cas, secret);
-    if handle.access().with_book(|acls| acls.was_open().is_some()) {
-        invitation.adopts = Adopts::Hosts;
-    }
+    let is_server = terms.is_server || datacenter.is_some();
+    let mut invitation = Invitation::new(is_server, servers, &info.cas, secret);
     let create = CreateInvitation::new(&invitation.secret(), terms);
-    let mut created = match store.run(call.caller, create).await? {
+    let created = if let Some(name) = datacenter {
+        invitation.datacenter = Some(name.to_ascii_lowercase());
+        invite_datacenter(handle, call, name, create).await?
+    } else {
+        if handle.access().with_book(|acls| acls.was_open().is_some()) {
+            invitation.adopts = Adopts::Hosts;
+        }
+        store.run(call.caller, create).await?
+    };
+    let mut created = match created {
         Ok(created) => created,
         Err(e) => return Ok(e.into()),
     };
     created["Token"] = invitation.reveal().into();
     Ok(call.reply(&created))
+}
+
+/// Stores the invitation for a datacenter, and has a key replaced with which clients could disturb
+/// the WAN pool. An adoption does that at its end.
+async fn invite_datacenter(
+    handle: &AgentHandle,
+    call: &Call<'_>,
+    name: String,
+    CreateInvitation { hash, terms }: CreateInvitation,
+) -> Result<Result<Value, Refusal>, ApiError> {
+    let store = handle.store();
+    let created = store.run(call.caller, InviteDatacenter { hash, terms: (name, terms) }).await?;
+    if created.is_ok()
+        && !awaits_clients(handle)
+        && shares_key_with_wan(handle)
+        && let Err(e) = store.run(call.caller, RequestRotation { evicted: None }).await?
+    {
+        return Ok(Err(e));
+    }
+    Ok(created)
 }

@@ -6,7 +6,7 @@ use quorate_catalog::topics::Topic;
 use quorate_host::random;
 use serde_json::Value;
 use store::{
-    access::{Access, AclState, Caller, Kind, Whole},
+    access::{Access, Caller, Kind, Whole},
     manage::{
         Manage, Right, Route, WITH_PRIVATE_KEY,
         ops::{Effect, Subject},
@@ -111,10 +111,7 @@ async fn ask(handle: &AgentHandle, route: &Route, call: &Call<'_>) -> Result<Rep
 /// which clients retry.
 async fn await_first_tokens(handle: &AgentHandle, caller: &Caller) -> Result<(), AccessError> {
     let access = handle.access();
-    if !access.is_secondary()
-        || caller.secret().is_empty()
-        || access.with_book(AclState::has_tokens)
-    {
+    if !access.is_secondary() || caller.secret().is_empty() || access.has_replicated() {
         return Ok(());
     }
     match access.who(caller).await {

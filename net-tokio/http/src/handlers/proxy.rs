@@ -82,6 +82,14 @@ pub(crate) async fn reach(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     Ok(lines(feed::reach(handle, call.caller, to)))
 }
 
+/// `GET /v1/quorate/revoked`: the hosts whose service certificates this datacenter has revoked, or
+/// `null` if `?known=` is the digest of that list. Like any revocation list, it is public.
+pub(crate) async fn revoked(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
+    let hosts = handle.access().with_book(|acls| acls.revoked().tags().collect());
+    let is_known = call.query.get("known") == Some(&feed::digest(&hosts).to_string());
+    Ok(call.reply(&(!is_known).then_some(hosts)))
+}
+
 /// `GET /v1/quorate/instances/{service}`: a service's mesh endpoints, for another datacenter.
 /// Unlike [`reach`], this is a blocking query and not a stream.
 pub(crate) async fn instances(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {

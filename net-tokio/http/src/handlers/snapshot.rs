@@ -474,7 +474,8 @@ pub(crate) async fn pass(
     }
     let body = upload.take();
     if let Some(stream) = handle.store().stream_to(datacenter).await? {
-        let caller = &handle.access().elsewhere(caller).await;
+        let access = handle.access();
+        let caller = &access.stand_in(caller).await.unwrap_or(access.elsewhere(caller).await);
         let body = body.map_or_else(|| Either::Left(Full::default()), Either::Right);
         return ask(stream, caller, request.method, &forward::target(request.uri), body).await;
     }

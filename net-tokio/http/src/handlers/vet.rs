@@ -5,10 +5,11 @@ mod external;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use quorate_agent::{external::announce, handle::AgentHandle};
+use quorate_agent::{external::announce, handle::AgentHandle, proxy_config::is_offered_in};
 use quorate_catalog::view::View;
 use store::{
     access::{Caller, Kind, PERMISSION_DENIED, Sender, Who},
+    addresses::split_remote,
     manage::{
         Manage, Managed,
         ops::{
@@ -115,11 +116,18 @@ async fn check_operation(
     }
 }
 
-/// A service gets a virtual IP if it is in the catalog, or if the asking host may act as it.
+/// A service gets a virtual IP if it is in the catalog of its datacenter, or if the asking host may
+/// act as it.
 async fn check_address(handle: &AgentHandle, host: &Who, service: &str) -> Result<(), Response> {
     let count = handle.access().with_book(|acls| acls.addresses().all().len());
     if count < CROWDED_ADDRESSES && host.check_identity(service).is_ok() {
         return Ok(());
+    }
+    if let Some((there, service)) = split_remote(service) {
+        return match is_offered_in(handle, there, service).await {
+            Ok(true) => Ok(()),
+            _ => Err(denied("only a service in its datacenter's catalog gets a virtual IP")),
+        };
     }
     let end = Instant::now() + GOSSIP_TIMEOUT;
     while !handle.view().services.is_offered(service) {

@@ -79,6 +79,23 @@ async fn a_host_that_is_revoked_while_its_connection_opens_loses_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_datacenter_revokes_only_the_certificates_that_name_it() {
+    let ca = Ca::new();
+    for (datacenter, is_removed, host, stays) in [
+        ("dc1", false, 2, false),
+        ("dc1", false, 3, true),
+        ("dc1", true, 3, false),
+        ("dc2", true, 2, true),
+    ] {
+        let db = proxy(db_setup(&ca));
+        let revoked = store::access::elsewhere::Revoked { is_removed, hosts: [host].into() };
+        let revoke = || db.set_revoked_elsewhere([(datacenter.into(), revoked)].into());
+        let mut client = connect(&ca, 2, &db, revoke).await;
+        assert_eq!(is_open(&mut client).await, stays, "{datacenter} {is_removed} {host}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_refused_token_also_ends_the_connections_of_deregistered_services() {
     let ca = Ca::new();
     let db = proxy(db_setup(&ca));

@@ -1,6 +1,6 @@
 //! The named sets of features that a generated scenario can have.
 
-use super::{ADOPTION_GOALS, STRESS_GOALS, evictions};
+use super::{ADOPTION_GOALS, DATACENTER_GOALS, STRESS_GOALS, evictions};
 
 /// Selects the features of generated scenarios. Any seed works with any profile.
 ///
@@ -25,6 +25,9 @@ pub enum Profile {
     /// An operator adopts a running cluster while its clients work. Three consecutive seeds have an
     /// open cluster, one with `auto_encrypt` and ACLs, and one with its own CA and ACLs.
     Adoption,
+    /// An operator links two or three secure datacenters by invitation. Five consecutive seeds have
+    /// a partition, a removal, a dishonest client, a refused host and a snapshot.
+    Datacenters,
 }
 
 /// The first seed that has [`Profile::Operations`] if the caller names no profile.
@@ -54,6 +57,7 @@ impl Profile {
             }
             Self::Evictions => Some(evictions::GOALS.into()),
             Self::Adoption => Some(ADOPTION_GOALS.into()),
+            Self::Datacenters => Some(DATACENTER_GOALS.into()),
         }
     }
 

@@ -5,7 +5,7 @@
 //! adoption after the last step.
 //!
 //! - `audit` checks the adopted cluster.
-//! - `shell` runs and interrupts commands.
+//! - `shell` repeats commands.
 
 mod audit;
 mod shell;
@@ -19,7 +19,7 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::Value;
 
-use super::{CommandLine, Program, World, procedures::SETTINGS};
+use super::{World, procedures::SETTINGS, shell::Interruption};
 use crate::{
     cluster::{MANAGEMENT, TLS_FILES},
     disk::Disk,
@@ -27,7 +27,6 @@ use crate::{
     network::Wiretap,
     scenario::{Kind, Step},
 };
-use shell::Interruption;
 
 /// Time in which a command must succeed, or a phase must end, once the servers have no faults.
 const PATIENCE: Duration = Duration::from_secs(90);
@@ -39,7 +38,6 @@ const LATER_PHASES: &[&str] = &["clients", "closing", "done"];
 /// What the operator knows.
 #[derive(Default)]
 pub(super) struct Adoption {
-    shell: Option<(Program, CommandLine)>,
     /// The operator's CA, with the feature `own-ca`.
     authority: Option<CertifiedIssuer<'static, KeyPair>>,
     joined: BTreeSet<usize>,
@@ -74,7 +72,7 @@ impl Adoption {
     }
 
     /// Gives a host a certificate from the operator's CA, with the names that Consul uses.
-    pub(super) fn install_certificates(&mut self, disk: &mut Disk, is_server: bool) {
+    pub(super) fn install_certificates(&mut self, disk: &mut Disk, is_server: bool, dc: &str) {
         let new_key = || KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let authority = self.authority.get_or_insert_with(|| {
             let mut ca = CertificateParams::default();
@@ -82,9 +80,9 @@ impl Adoption {
             ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             CertifiedIssuer::self_signed(ca, new_key()).expect("a certificate")
         });
-        let name = if is_server { "server.dc1.consul" } else { "client.dc1.consul" };
+        let name = format!("{}.{dc}.consul", if is_server { "server" } else { "client" });
         let key = new_key();
-        let own = CertificateParams::new([name.into()]).and_then(|p| p.signed_by(&key, authority));
+        let own = CertificateParams::new([name]).and_then(|p| p.signed_by(&key, authority));
         let contents = [authority.pem(), own.expect("a certificate").pem(), key.serialize_pem()];
         for (path, content) in TLS_FILES.into_iter().zip(contents) {
             disk.install(Path::new(path), content);
@@ -97,27 +95,9 @@ fn invitation_in(output: &str) -> Option<String> {
 }
 
 impl World {
-    /// Records the check of an invariant. Returns `None` if that has ended the run.
-    fn demand(
-        &self,
-        invariant: &'static str,
-        holds: bool,
-        why: impl FnOnce() -> String,
-    ) -> Option<()> {
-        let mut checks = lock(&self.checks);
-        checks.check(invariant, holds, why);
-        holds.then_some(())
-    }
-
-    fn text_of(&self, host: usize, path: &str) -> Option<String> {
-        let bytes = lock(&self.machines[host].disk).content(Path::new(path))?;
-        Some(String::from_utf8_lossy(&bytes).trim().into())
-    }
-
     /// Notes what must stay, and begins to listen to the network.
     pub(super) fn prepare_adoption(&mut self) -> Option<()> {
-        self.adoption.shell =
-            Some(Program::with_command_line(&mut self.sim, 0, "root-shell".into()));
+        self.open_shell();
         lock(&self.network).wiretap = Some(Wiretap::default());
         self.note_identities()
     }
@@ -126,7 +106,7 @@ impl World {
     /// denied anything in a cluster that has had no ACLs. Called once per tick.
     pub(super) fn watch_adoption(&mut self) {
         let denied = std::mem::take(&mut lock(&self.network).denied);
-        if self.adoption.shell.is_none() {
+        if self.shell.is_none() || !self.scenario.has("adopt") {
             return;
         }
         let now = self.now();

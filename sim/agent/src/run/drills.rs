@@ -47,6 +47,8 @@ mod servers;
 mod state;
 mod tools;
 
+pub(super) use dishonest::{finish, pose_as_datacenter, start};
+
 use super::{STARTUP, World};
 use crate::{
     lock,
@@ -55,7 +57,7 @@ use crate::{
 
 /// The result of a drill (a scripted test) or of a part of it. The error describes the wrong
 /// behavior.
-type Checked<T = ()> = Result<T, String>;
+pub(super) type Checked<T = ()> = Result<T, String>;
 /// The name of an invariant, and the drill that checks it at a host.
 type Drill = (&'static str, fn(&mut World, usize) -> Checked);
 

@@ -87,6 +87,7 @@ fn confirm(
     let cluster = cluster.map(str::to_owned);
     let initial = initial.map(str::to_owned);
     let report = ServerReport {
+        federates: false,
         node_id: node(n).to_string(),
         cluster,
         ca: proof_of(CA),

@@ -79,8 +79,14 @@ fn confirm(c: &mut Cluster, host: &HostRequest) -> Checked {
     let report = |c: &mut Cluster, ca: &str| {
         let node_id = id.clone();
         let initial = Some(initial.clone());
-        let report =
-            ServerReport { node_id, cluster: None, ca: proof_of(ca), initial, protocol: None };
+        let report = ServerReport {
+            node_id,
+            cluster: None,
+            ca: proof_of(ca),
+            initial,
+            protocol: None,
+            federates: false,
+        };
         Checked::Ok(c.run(&host.token, ConfirmServer { report })?.is_ok())
     };
     ensure_eq!([report(c, "another")?, report(c, CA)?], [false, is_server], "its reports");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{AclState, Denied, Who};
 use crate::{
     access::{
+        elsewhere::{self, Elsewhere},
         revocations,
         rules::{Access, Kind},
     },
@@ -54,7 +55,15 @@ impl AclState {
     pub fn is_about_connections(key: &str) -> bool {
         let rest = key.strip_prefix(ACL_PREFIX).unwrap_or_default();
         let kinds = ["intention/", "authority/", "address/", "config/"];
-        kinds.iter().any(|kind| rest.starts_with(kind)) || key.starts_with(revocations::PREFIX)
+        kinds.iter().any(|kind| rest.starts_with(kind))
+            || key.starts_with(revocations::PREFIX)
+            || key.starts_with(elsewhere::PREFIX)
+    }
+
+    /// The service certificates that other datacenters have revoked.
+    #[doc(hidden)]
+    pub const fn revoked_elsewhere(&self) -> &Elsewhere {
+        &self.elsewhere
     }
 
     /// The services that were seen to connect to each other.

@@ -7,7 +7,7 @@ use crate::access::{
     enforcement::Defaults,
     records::{ANONYMOUS, hash},
     revocations::{Reason, Revocations},
-    rules::{Kind, Rules},
+    rules::{Access, Kind, NamedRule, Rules},
     sender::Sender,
 };
 
@@ -130,6 +130,18 @@ impl Who {
     #[doc(hidden)]
     pub fn writable(&self, kind: Kind) -> Vec<String> {
         self.rights.rules.writable(kind)
+    }
+
+    /// The text of the rules with which the caller reads nodes and services. They allow no write.
+    #[doc(hidden)]
+    pub fn catalog_rules(&self) -> String {
+        let all = self.rights.rules.named();
+        let of_catalog = all.filter(|rule| [Kind::Node, Kind::Service].contains(&rule.kind));
+        let reading = |rule: NamedRule| {
+            let access = if rule.access == Access::Deny { Access::Deny } else { Access::Read };
+            NamedRule { access, intentions: None, ..rule }.line()
+        };
+        of_catalog.map(reading).collect()
     }
 
     pub(crate) fn description(&self) -> &str {

@@ -67,7 +67,7 @@ pub(super) fn check_request(cx: &PlanContext<'_>, host: &HostRequest) -> Result<
     if !is_uuid(&host.token) || !host.management.iter().all(is_distinct) {
         return Err(Managed::wrong("the secrets of a host must be different UUIDs"));
     }
-    if !cx.acls.is_on() || cx.primary.is_some() {
+    if !cx.acls.is_on() {
         return Err(Managed::failed("this datacenter has no ACLs of its own"));
     }
     Ok(())

@@ -29,7 +29,11 @@ use crate::{
         operation::{Handled, commit},
         request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
     },
-    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, own::SWITCH, set},
+    state::{
+        AGENT_CAS, Entry, Key, Op, SessionId, State, Verb,
+        own::{FEDERATION_LINK, SWITCH},
+        set,
+    },
 };
 
 /// How far an adoption has come.
@@ -180,7 +184,7 @@ fn current(cx: &PlanContext<'_>) -> Result<Adoption, Managed> {
 }
 
 /// Whether some hosts may still lack an enrollment, so that enforcement would lock them out.
-pub(super) fn awaits_hosts(state: &State) -> bool {
+pub(in crate::manage) fn awaits_hosts(state: &State) -> bool {
     Adoption::read(state).is_some_and(|adoption| adoption.phase < Phase::Closing)
 }
 
@@ -200,7 +204,6 @@ pub(in crate::manage) fn begin(cx: &PlanContext<'_>, ca: &str) -> Planned {
              for this one, or run 'quorate adopt -abort'"
         }
         None if cx.state.is_migrating() => "the move from Consul is not finished",
-        None if cx.primary.is_some() => "a secondary datacenter cannot be adopted",
         None if records(cx.state).next().is_none() => {
             let new = Adoption { ca: ca.to_owned(), ..Adoption::default() };
             return done(vec![new.save(None)]);
@@ -274,6 +277,15 @@ pub(in crate::manage) fn close(cx: &PlanContext<'_>) -> Result<Vec<Op>, Managed>
         return Err(conflict(
             "a server is not enrolled yet; start it and let it join, or remove it".into(),
         ));
+    }
+    if let Some(primary) = cx.primary
+        && cx.state.own().get(FEDERATION_LINK).is_none()
+    {
+        let own = cx.acls.datacenter();
+        return Err(conflict(format!(
+            "{own} is not linked to {primary} yet; run 'quorate invite -datacenter={own}' there, \
+             and 'quorate join' on a server here"
+        )));
     }
     let next = Adoption { phase: Phase::Closing, ca: adoption.ca, ..Adoption::default() };
     let mut ops = enforcement::write(cx.state, true);

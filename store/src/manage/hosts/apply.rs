@@ -49,6 +49,7 @@ pub(super) fn apply(
         node_id: own_record.and_then(|own| own.node_id.clone()),
         cluster: own_record.and_then(|own| own.cluster.clone()),
         protocol: own_record.and_then(|own| own.protocol),
+        federates: own_record.is_some_and(|own| own.federates),
         binding: inherited_binding(name, identity, evidence),
         ..new_record(cx, request, name, identity, evidence)?
     };

@@ -62,10 +62,12 @@ pub(super) fn host_token(
     cx.put("token", id, &Token { grants, roles, is_local: true, ..plain })
 }
 
-/// The operation that writes the management token of a server.
+/// The operation that writes the management token of a server. Only the primary datacenter has
+/// global tokens of its own.
 pub(super) fn management_token(cx: &PlanContext<'_>, node: &str, id: &str, secret: &str) -> Op {
     let plain = token(cx, format!("Management token of {node}"), id, secret);
-    cx.put("token", id, &Token { grants: Grants::only(MANAGEMENT), ..plain })
+    let is_local = cx.primary.is_some();
+    cx.put("token", id, &Token { grants: Grants::only(MANAGEMENT), is_local, ..plain })
 }
 
 fn token(cx: &PlanContext<'_>, description: String, id: &str, secret: &str) -> Token {

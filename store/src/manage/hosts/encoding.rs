@@ -57,6 +57,9 @@ pub struct EnrolledHost {
     /// when gossip has forgotten a voter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) protocol: Option<u8>,
+    /// Whether a server has reported that it knows secure federations, unlike version 0.7.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) federates: bool,
     /// The node ID of the latest agent that has run with the host token under another name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) alias: Option<String>,
@@ -105,11 +108,11 @@ impl EnrolledHost {
     }
 
     /// The accessors of all tokens of the host, beginning with the host token.
-    pub(super) fn tokens(&self) -> impl Iterator<Item = &String> {
+    pub(in crate::manage) fn tokens(&self) -> impl Iterator<Item = &String> {
         std::iter::once(&self.accessor).chain(self.management_tokens())
     }
 
-    pub(super) fn management_tokens(&self) -> impl Iterator<Item = &String> {
+    pub(in crate::manage) fn management_tokens(&self) -> impl Iterator<Item = &String> {
         self.management.iter().chain(&self.former)
     }
 }
@@ -167,7 +170,7 @@ impl Rejection {
 }
 
 /// The refusal of a request that conflicts with another host or record.
-pub(super) const fn conflict(body: String) -> Managed {
+pub(in crate::manage) const fn conflict(body: String) -> Managed {
     Managed { status: 409, body }
 }
 

@@ -108,6 +108,9 @@ struct Invitation {
     /// version 0.7 would take `*` for the name of one service.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     is_for_all: bool,
+    /// The datacenter that the invitation admits, in place of a host.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    datacenter: Option<String>,
 }
 
 impl Invitation {
@@ -144,14 +147,18 @@ impl Invitation {
     }
 
     fn json(&self, now: u64) -> Value {
-        json!({
+        let mut all = json!({
             "ID": self.id(),
             "Server": self.terms.is_server,
             "Status": self.end(now).map_or("open", |(status, _)| status),
             "UsesLeft": self.terms.uses.map(|uses| uses.saturating_sub(self.used)),
             "Services": self.services(),
             "ExpirationTime": self.expiry(),
-        })
+        });
+        if let Some(name) = &self.datacenter {
+            all["Datacenter"] = json!(name);
+        }
+        all
     }
 }
 
@@ -160,9 +167,19 @@ pub(in crate::manage) fn create(
     hash: String,
     terms: InvitationTerms,
 ) -> Handled<Value> {
+    create_for(cx, hash, terms, None)
+}
+
+/// Creates the invitation for a `datacenter`, or else for hosts.
+pub(in crate::manage) fn create_for(
+    cx: &PlanContext<'_>,
+    hash: String,
+    terms: InvitationTerms,
+    datacenter: Option<String>,
+) -> Handled<Value> {
     terms.check().map_err(Managed::wrong)?;
     let expires = cx.now + terms.ttl_ms;
-    let new = Invitation::new(hash, terms, expires);
+    let new = Invitation { datacenter, ..Invitation::new(hash, terms, expires) };
     if new.hash.len() != 64 || cx.entry(KIND, new.id()).is_some() {
         return Err(Managed::wrong("the secret of the invitation cannot be used; try again"));
     }
@@ -198,6 +215,15 @@ pub(in crate::manage) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
     done(vec![put(key(KIND, id), &revoked, Some(entry))])
 }
 
+/// The operations that revoke the open invitations for a datacenter.
+pub(in crate::manage) fn revoke_for(cx: &PlanContext<'_>, datacenter: &str) -> Vec<Op> {
+    let all = cx.entries(KIND).map(content::<Invitation>);
+    let open =
+        all.filter(|i| i.datacenter.as_deref() == Some(datacenter) && i.end(cx.now).is_none());
+    let revoked = open.map(|one| Invitation { is_revoked: true, ..one });
+    revoked.map(|one| cx.put(KIND, one.id(), &one)).collect()
+}
+
 /// The ID of the invitation with a secret.
 pub(super) fn id_of(secret: &str) -> String {
     hash(secret)[..ID_LENGTH].to_owned()
@@ -207,6 +233,15 @@ pub(super) fn id_of(secret: &str) -> String {
 pub(in crate::manage) fn redeem(
     cx: &PlanContext<'_>,
     secret: &str,
+) -> Result<(InvitationTerms, Op), Managed> {
+    redeem_for(cx, secret, None)
+}
+
+/// Like [`redeem`], for a `datacenter`, or else for a host.
+pub(in crate::manage) fn redeem_for(
+    cx: &PlanContext<'_>,
+    secret: &str,
+    datacenter: Option<&str>,
 ) -> Result<(InvitationTerms, Op), Managed> {
     let refused = |why: &str| {
         Managed::denied(format!("the invitation {why}; run 'quorate invite' on a server"))
@@ -219,6 +254,12 @@ pub(in crate::manage) fn redeem(
         .ok_or_else(|| refused("is unknown to this cluster, or expired long ago"))?;
     if let Some((_, why)) = invitation.end(cx.now) {
         return Err(refused(&why));
+    }
+    if invitation.datacenter.as_deref() != datacenter {
+        return Err(refused(&match &invitation.datacenter {
+            Some(name) => format!("is for the datacenter {name}, and needs version 0.8"),
+            None => "is for hosts".into(),
+        }));
     }
     invitation.used += 1;
     let key = key(KIND, invitation.id());

@@ -31,6 +31,9 @@ pub struct ServerReport {
     /// The server's newest protocol version. Version 0.6 reports none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub protocol: Option<u8>,
+    /// Whether the server knows secure federations, unlike version 0.7.
+    #[serde(default)]
+    pub federates: bool,
 }
 
 /// Records the node ID and the Raft cluster of a server, and creates its initial management token
@@ -48,6 +51,7 @@ pub(in crate::manage) fn confirm(
     let mut host = before.clone();
     host.node_id = Some(report.node_id);
     host.protocol = report.protocol;
+    host.federates = report.federates;
     host.cluster = report.cluster.or(host.cluster);
     let mut ops = Vec::new();
     if let Some(secret) = report.initial.filter(|s| cx.acls.revoked().reason(s).is_none()) {

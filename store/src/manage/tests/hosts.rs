@@ -18,12 +18,12 @@ use crate::{
     state::{AGENT_CAS, set},
 };
 
-fn secret(n: u8) -> String {
+pub(super) fn secret(n: u8) -> String {
     format!("{n:08}-0000-4000-8000-000000000000")
 }
 
 /// Invites a host that is not alive. Its token has the secret `n`, and that of a server the next.
-fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
+pub(super) fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
     let terms = InvitationTerms { is_server, ttl_ms: 1000, uses: Some(1), services: Vec::new() };
     let invitation = format!("invitation {n}");
     c.run(CreateInvitation::new(&invitation, terms)).unwrap();
@@ -46,7 +46,7 @@ fn invite(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> EnrollHost {
 }
 
 /// Returns whether it has replaced no other host.
-fn enroll(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> bool {
+pub(super) fn enroll(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> bool {
     let request = invite(c, node, n, is_server);
     c.run(request).unwrap()
 }
@@ -55,8 +55,14 @@ fn enroll(c: &mut Cluster, node: &str, n: u8, is_server: bool) -> bool {
 fn confirm(c: &mut Cluster, n: u8, id: NodeId, initial: Option<u8>) {
     c.apply(vec![set(format!("{AGENT_CAS}1").into(), "CA")]);
     let (node_id, initial) = (id.to_string(), initial.map(secret));
-    let report =
-        ServerReport { node_id, cluster: None, ca: proof_of("CA"), initial, protocol: None };
+    let report = ServerReport {
+        node_id,
+        cluster: None,
+        ca: proof_of("CA"),
+        initial,
+        protocol: None,
+        federates: false,
+    };
     assert_eq!(c.run_as(&secret(n), ConfirmServer { report }), Ok(true));
 }
 
@@ -175,15 +181,14 @@ fn a_member_without_a_token_gives_up_its_name_once_the_enrolled_host_has_asked_f
 }
 
 #[test]
-fn no_host_enrolls_in_a_datacenter_without_acls_of_its_own() {
-    for (is_on, primary) in [(false, None), (true, Some("dc0"))] {
-        let mut c = Cluster::new();
-        let request = invite(&mut c, "web", 1, false);
-        c.primary = primary;
-        c.apply(Vec::from_iter((!is_on).then(|| delete(key("switch", "")))));
-        let refusal = Refusal::Failed("this datacenter has no ACLs of its own".into());
-        assert_eq!(c.run(request), Err(refusal));
-    }
+fn no_host_enrolls_in_a_datacenter_without_acls() {
+    let mut c = Cluster::new();
+    let request = invite(&mut c, "web", 1, false);
+    c.apply(vec![delete(key("switch", ""))]);
+    assert_eq!(
+        c.run(request),
+        Err(Refusal::Failed("this datacenter has no ACLs of its own".into()))
+    );
 }
 
 #[test]

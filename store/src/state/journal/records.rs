@@ -40,6 +40,7 @@ const BOOKKEEPING: &[&str] = &[
     "acl/initial",
     "acl/pair/",
     "acl/revoked/",
+    "enforcement/elsewhere/",
     "enrolled/",
     "external-",
     "key-rotation",

@@ -25,15 +25,17 @@ fn saved() -> Option<[bool; 2]> {
 #[tokio::test(start_paused = true)]
 async fn the_leader_replaces_a_copy_that_was_edited_or_lacks_revocations() {
     let _host = TestHost::install();
-    for (has_checksum, has_revocations, has_enforcement, index) in [
-        (true, true, true, 7),
-        (false, true, true, file::UNVERIFIED),
-        (true, false, false, file::UNVERIFIED),
-        (true, true, false, file::UNVERIFIED),
+    for (has_checksum, has_revocations, has_enforcement, has_elsewhere, index) in [
+        (true, true, true, true, 7),
+        (false, true, true, true, file::UNVERIFIED),
+        (true, false, false, false, file::UNVERIFIED),
+        (true, true, false, false, file::UNVERIFIED),
+        (true, true, true, false, file::UNVERIFIED),
     ] {
         let copy = json!({
             "index": 7, "confirmed": 1, "entries": {},
             "has_revocations": has_revocations, "has_enforcement": has_enforcement,
+            "has_elsewhere": has_elsewhere,
         });
         let bytes = if has_checksum { to_json(&copy).unwrap() } else { copy.to_string().into() };
         fs::write(Path::new(DIR).join(file::FILE), bytes).unwrap();

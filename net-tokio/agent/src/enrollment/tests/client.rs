@@ -188,6 +188,8 @@ async fn a_server_takes_the_keys_for_both_of_its_pools_but_joins_nobody() {
     let wan = with_ring(keys.with_own_ring(), &[1]);
     let datacenters = Some(datacenters(Vec::new(), wan.clone()));
     let agent = Agent::start(Setup { keys: keys.clone(), datacenters, ..Setup::default() });
+    // Its Raft log says that it is in no secondary datacenter.
+    agent.handle.datacenters().unwrap().set_sites(Default::default());
     let _tasks = start(&agent.handle, &enrolled(), &AccessConfig::default());
     pass(FIRST_REQUEST_MS).await;
     assert_eq!([ring(&keys), ring(&wan)], [[2], [2]]);

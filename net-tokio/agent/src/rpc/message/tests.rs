@@ -245,6 +245,18 @@ fn who_asks_and_an_attempt_follow_what_older_versions_read() {
 }
 
 #[test]
+fn older_versions_read_a_visit_as_an_anonymous_request() {
+    let passed = Box::new(Passed { datacenter: "dc2".into(), asked: Asked::Ping });
+    let anonymous = encode_request(300, &Request::Pass(Caller::new(NOBODY), passed.clone()));
+    for visitor in [Visitor::Local(Caller::new("secret")), Visitor::Host("rules".into())] {
+        let visit = Request::Visit(visitor, passed.clone());
+        let bytes = encode_request(300, &visit);
+        assert!(bytes.starts_with(&anonymous));
+        assert_eq!(decode_message(&bytes), Received::Request(300, visit));
+    }
+}
+
+#[test]
 fn each_part_of_a_passed_request_has_a_limit() {
     let http = |target: &str, headers: usize, bytes: usize| Asked::Http {
         method: String::new(),

@@ -33,6 +33,7 @@ use super::{Checked, World, enrolled::limit};
 use crate::{cluster::MANAGEMENT, lock, process::Process};
 pub(super) use failures::accuse;
 pub(super) use gossip::forge;
+pub(in crate::run) use impostor::pose_as_datacenter;
 pub(super) use rivalry::contend;
 use targets::{EXTERNAL_NODE, Knowledge, SECRET_VALUE};
 
@@ -41,7 +42,7 @@ const KEYRING_FILE: &str = "serf/local.keyring";
 type Running<T> = oneshot::Receiver<io::Result<T>>;
 
 /// Starts `program` as a process on `host`, with access to that host's disk and network.
-fn start<T: 'static>(
+pub(in crate::run) fn start<T: 'static>(
     w: &mut World,
     host: usize,
     program: impl Future<Output = io::Result<T>> + 'static,
@@ -57,7 +58,7 @@ fn start<T: 'static>(
     running
 }
 
-fn finish<T>(w: &mut World, mut running: Running<T>) -> Checked<T> {
+pub(in crate::run) fn finish<T>(w: &mut World, mut running: Running<T>) -> Checked<T> {
     loop {
         w.pass(100)?;
         if let Ok(result) = running.try_recv() {

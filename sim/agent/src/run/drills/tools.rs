@@ -64,7 +64,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn send(
+    pub(in crate::run) fn send(
         &mut self,
         (host, token): (usize, &str),
         line: &str,
@@ -98,7 +98,7 @@ impl World {
     }
 
     /// Looks up a DNS name such as `web.service` at `host`, and returns the ports of its instances.
-    pub(super) fn resolve(&mut self, host: usize, name: &str) -> Checked<Vec<u16>> {
+    pub(in crate::run) fn resolve(&mut self, host: usize, name: &str) -> Checked<Vec<u16>> {
         let client = self.users[host].client.clone();
         let name = format!("{name}.consul.");
         self.wait_for(async move { client.lookup(&name).await }).ok_or(FAILED)?.map(Vec::from_iter)

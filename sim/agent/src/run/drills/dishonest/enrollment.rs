@@ -104,6 +104,7 @@ impl Applicant {
             peers: self.mostly(Vec::new()),
         };
         Candidate {
+            federates: true,
             host: self.host(),
             installation: self.source.random.percent(50).then_some(files),
             cluster: self.mostly(None),
@@ -122,7 +123,8 @@ impl Applicant {
             EarlierSuccessors(_) => DryRun(Box::new(self.host())),
             DryRun(_) => Enroll(Box::new(self.candidate())),
             Enroll(_) => Credential(Box::new(self.credential(receipts))),
-            Credential(_) => return None,
+            // `run::sites::intruder` poses as a datacenter.
+            Credential(_) | EnrollRequest::Datacenter(_) => return None,
         })
     }
 

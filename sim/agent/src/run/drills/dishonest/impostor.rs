@@ -172,6 +172,35 @@ impl Persona {
     }
 }
 
+/// A server of another datacenter in the WAN pool.
+fn made_up_server(addr: SocketAddr, keys: Option<Keyring>) -> Config {
+    Config {
+        name: name(MADE_UP_SERVER),
+        addr,
+        label: Label::new(ALL_DATACENTERS).expect("a label"),
+        keys,
+        role: Role::Client,
+        tags: Pairs::new([(SERVER_TAG, "8300 1 false")]).expect("a short tag"),
+        meta: Pairs::default(),
+        durable: Durable { generation: 20, ..Durable::new(NodeId::from_bytes([67; 16])) },
+        rejoin_after_leave: true,
+        tuning: Arc::default(),
+        limits: Arc::default(),
+    }
+}
+
+/// Tries to join the WAN pool through both `peers`, as a server of another datacenter at `addr`.
+pub(in crate::run) async fn pose_as_datacenter(
+    keys: Keyring,
+    addr: SocketAddr,
+    peers: [SocketAddr; 2],
+) -> io::Result<()> {
+    let persona = Persona::join(made_up_server(addr, Some(keys)), None, peers[0]).await?;
+    let _ = persona.node.join(peers[1]).await;
+    sleep(Duration::from_secs(2)).await;
+    Ok(())
+}
+
 /// Takes part in gossip at `addr` as the host itself, and at other ports as the `victim`, as a new
 /// server, and as another datacenter. Until `stop`, it then keeps asking for gossip keys, and
 /// returns all that it has got.
@@ -204,11 +233,7 @@ pub(super) async fn run(
     let as_victim = posing(&victim.name, victim.id, 8311);
     let role = Role::Server { port: 8300, expect: 0, bootstrap: false };
     let as_server = Config { role, ..posing("forged", NodeId::from_bytes([66; 16]), 8321) };
-    let as_datacenter = Config {
-        label: Label::new(ALL_DATACENTERS).expect("a label"),
-        tags: Pairs::new([(SERVER_TAG, "8300 1 false")]).expect("a short tag"),
-        ..posing(MADE_UP_SERVER, NodeId::from_bytes([67; 16]), 8302)
-    };
+    let as_datacenter = made_up_server(SocketAddr::new(addr.ip(), 8302), own.keys.clone());
     let enrolled = EnrollmentConfig { host_token: Some(known.token.clone()), ..Default::default() };
     let host =
         HostKeys::open(&enrolled, &info(&own), &Keys::default(), Some(DATA_DIR.into()), None).await;

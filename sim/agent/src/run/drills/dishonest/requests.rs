@@ -204,7 +204,8 @@ fn kinds(known: &Knowledge, call: Call) -> impl Iterator<Item = Request> {
                 };
                 Request::Pass(Caller::Anybody, Box::new(Passed { datacenter: "dc1".into(), asked }))
             }
-            Request::Pass(..) => return None,
+            // A visit needs a second datacenter, so `run::sites::intruder` sends it.
+            Request::Pass(..) | Request::Visit(..) => return None,
         })
     })
 }
