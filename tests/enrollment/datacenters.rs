@@ -115,6 +115,8 @@ fn one_invitation_adds_a_datacenter_whose_hosts_use_the_first_one() {
     });
     send(&first, &secret(s1, "management"), "POST /v1/query", &query);
     finds(&near, "nearest-db.query", 23);
+    let found = send(&near, &secret(c1, "host"), "GET /v1/query/nearest-db/execute", &Value::Null);
+    assert_eq!(found["Nodes"][0]["Node"]["Node"], "d1", "{found}");
 
     // Root on a client reads the other catalog, and nothing else there.
     for (host, agent, other, service) in [(c1, &near, "dc2", "db"), (d1, &far, "dc1", "web")] {

@@ -150,7 +150,8 @@ impl Survey {
         if self.is_federated {
             text += "The adoption ends only once all datacenters are adopted, and linked with \
                      'quorate invite -datacenter'.\nEach secondary one needs primary_datacenter \
-                     for that.\n";
+                     for that. Before you add that setting,\ncopy its intentions and config \
+                     entries to the primary, whose own replace them.\n";
         }
         text + "You can abort until the last server has joined.\n"
     }
@@ -174,7 +175,8 @@ pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
     let mut text = format!("Adoption, phase {phase}.\n");
     if !missing.is_empty() {
         text += &format!("Missing: {}.\n{step}.\n", list(&missing));
-    } else if let Some(obstacle) = &adoption.obstacle {
+    }
+    if let Some(obstacle) = &adoption.obstacle {
         text += &format!("It waits: {}\n", printable(obstacle, &[]));
     }
     text
@@ -208,6 +210,10 @@ pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
         print(&format!(
             "These hosts are locked out until you run 'quorate join' there: {names}.\n"
         ));
+    }
+    if let Some(obstacle) = &adoption.obstacle {
+        let obstacle = printable(obstacle, &[]);
+        print(&format!("Whatever the adoption still waits for is cut off: {obstacle}\n"));
     }
     print(&enforcement::preview(client).await?.0);
     confirm::loss(p, "End the adoption?")?;

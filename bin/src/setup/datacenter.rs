@@ -192,8 +192,9 @@ fn kinship(
         Some(_) if known.is_none() && !own.has_own_records => Ok(None),
         Some(_) if known.is_none() => refuse(own_records(name, primary)),
         None if is_adopted => refuse(format!(
-            "if {name} is federated with {primary}, set primary_datacenter on its servers, restart \
-             them, and repeat this. Otherwise, {CREATED_SEPARATELY}"
+            "if {name} is federated with {primary}, copy its intentions and config entries there, \
+             because those of {primary} will replace them. Then set primary_datacenter on its \
+             servers, restart them, and repeat this. Otherwise, {CREATED_SEPARATELY}"
         )),
         _ => refuse(CREATED_SEPARATELY),
     }

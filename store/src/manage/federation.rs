@@ -191,7 +191,9 @@ fn check_servers(cx: &PlanContext<'_>) -> Result<(), Managed> {
     let mut hosts = records(cx.state).map(EnrolledHost::of);
     hosts.find(|host| host.node_id.is_some() && !host.federates).map_or(Ok(()), |old| {
         let node = old.node;
-        Err(conflict(format!("the server {node} is too old for that; upgrade or evict it")))
+        Err(conflict(format!(
+            "upgrade the server {node}; if you just have, repeat this in a minute"
+        )))
     })
 }
 
@@ -341,6 +343,13 @@ pub(super) fn remove(cx: &PlanContext<'_>, name: &str) -> Planned {
     if !sites.contains_key(&name) && !rotation.datacenters.contains(&name) && !has_token {
         return Err(Managed { status: 404, body: format!("no datacenter is called {name}") });
     }
+    if !cx.acls.enforces_hosts() {
+        return Err(Managed::wrong(format!(
+            "without enforcement, {name} would get the next WAN key; first end any adoption, or \
+             run 'quorate hosts -enforce'"
+        )));
+    }
+    check_servers(cx)?;
     rotation.datacenters.retain(|other| *other != name);
     rotation.request(cx.who.accessor());
     let mut ops = vec![rotation.save(stored), delete(key("token", &accessor_of(&name)))];
@@ -412,12 +421,17 @@ fn localize_management_tokens(cx: &PlanContext<'_>) -> Vec<Op> {
     ops
 }
 
-/// The token that stands for the caller's in other datacenters, if that is a local one with
-/// `acl = "write"`. Such a caller gains nothing, because it can read all global tokens here.
+/// The token that stands for the caller's in other datacenters, if that is the management token of
+/// a server here. A person gets none, because the journal there would not show the name.
 pub(super) fn stand_in(cx: &PlanContext<'_>) -> Option<String> {
-    let is_local = cx.acls.is_local(cx.secret) == Some(true);
     let link = Link::read(cx.state)?;
-    (is_local && cx.who.may_whole(Whole::Acl, Access::Write)).then(|| link.token())
+    let accessor = cx.who.accessor();
+    let is_local = cx.acls.is_local(cx.secret) == Some(true);
+    if !is_local || !cx.who.may_whole(Whole::Acl, Access::Write) {
+        return None;
+    }
+    let host = EnrolledHost::owner_of(cx, accessor)?;
+    host.management_tokens().any(|id| id == accessor).then(|| link.token())
 }
 
 /// The place of this datacenter in its federation.

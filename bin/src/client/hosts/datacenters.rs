@@ -35,7 +35,8 @@ pub(super) async fn describe(client: &Client) -> String {
 
 /// Removes a datacenter, and waits until the key that it has for the WAN pool is replaced.
 pub(super) async fn remove(p: &Parsed, client: &Client, name: &str) -> CommandResult {
-    if let Some(primary) = overview(client).await.context("Error")?.primary {
+    let Overview { primary, datacenters, .. } = overview(client).await.context("Error")?;
+    if let Some(primary) = primary {
         return refuse(format!("Error: run this command in the primary datacenter, {primary}"));
     }
     let question = format!("No other datacenter will reach the services of {name}. Remove it?");
@@ -45,6 +46,9 @@ pub(super) async fn remove(p: &Parsed, client: &Client, name: &str) -> CommandRe
     rotated.context(format!(
         "Error: {name} is removed, but keeps the key of the WAN pool until that is rotated"
     ))?;
+    if !datacenters.contains_key(&name.to_ascii_lowercase()) {
+        output::print(&format!("{name} was set up by hand: delete its replication token, too.\n"));
+    }
     Ok(output::print(&format!(
         "Removed {name}, deleted its token, and rotated the gossip key.\nWarning: the disks of its \
          servers still have all global tokens and the key of the service CA. Erase them. If they \

@@ -65,6 +65,12 @@ impl AclResolver {
         self.config.primary.clone().or_else(linked)
     }
 
+    /// Whether only the settings name the primary datacenter, and not the Raft log.
+    #[doc(hidden)]
+    pub fn awaits_link(&self) -> bool {
+        self.config.primary.is_some() && !self.replication.federation.is_linked()
+    }
+
     /// The secret of the token with which this server replicates.
     fn replication_token(&self) -> Option<String> {
         let linked = self.replication.federation.link.borrow().as_ref().map(Link::token);

@@ -15,11 +15,10 @@ use super::AclResolver;
 use crate::rpc::message::{Asked, Passed, Request, Visitor};
 
 /// The beginnings of the paths that a server answers from its catalog alone.
-const CATALOG_PATHS: [&str; 6] = [
+const CATALOG_PATHS: [&str; 5] = [
     "/v1/catalog/",
     "/v1/health/",
     "/v1/coordinate/",
-    "/v1/discovery-chain/",
     "/v1/internal/ui/",
     "/v1/quorate/instances/",
 ];
@@ -29,7 +28,10 @@ fn reads_catalog(asked: &Asked) -> bool {
     let Asked::Http { method, target, .. } = asked else { return true };
     let path = target.split('?').next().unwrap_or_default();
     let runs_query = path.starts_with("/v1/query/") && path.ends_with("/execute");
-    method == "GET" && (runs_query || CATALOG_PATHS.iter().any(|start| path.starts_with(start)))
+    // A query that fails over sends its definition along.
+    (method == "POST" && path == "/v1/query/execute")
+        || method == "GET"
+            && (runs_query || CATALOG_PATHS.iter().any(|start| path.starts_with(start)))
 }
 
 /// The token of a host from another datacenter. Only this agent knows it, and only until this value

@@ -14,9 +14,9 @@ use store::{
     access::{Access, AclState, Caller, Kind, Sender},
     client::{LEADER_POLL_INTERVAL, LEADER_TIMEOUT, REQUEST_TIMEOUT},
     limits::LimitError,
-    manage::ops::{Adoption, Refusal, RestoreAgentCas, first_ca},
+    manage::ops::{Adoption, Phase, Refusal, RestoreAgentCas, first_ca},
     server::{self, Request},
-    state::{AGENT_CAS, Command, Key, Op, Verb},
+    state::{AGENT_CAS, Command, Entry, Key, Op, Verb},
 };
 use tokio::time::{Instant, sleep};
 
@@ -105,6 +105,12 @@ impl AgentCas {
         let Some(known) = self.known_cas().await else { return Ok(None) };
         if self.awaits_servers() || !issuer.needs_another(&known)? {
             return Ok(Some(known));
+        }
+        // A server that has lost its data directory does not know the phase of an adoption.
+        let adoption = self.local.own_entries(Adoption::KEY, true, REQUEST_TIMEOUT).await;
+        let is_first = |(_, entry): &(Key, Entry)| Adoption::of(entry).phase == Phase::Servers;
+        if self.host.is_enrolled() && adoption.iter().flatten().any(is_first) {
+            return Ok(Some(Vec::new()));
         }
         let new = match &issuer.settings.authority {
             Some(own) => own.clone(),

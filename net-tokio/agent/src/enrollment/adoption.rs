@@ -255,6 +255,8 @@ async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Re
     // A client also leaves when its host shuts down, but a server only when it is removed.
     let is_removed = |m: &Member| m.record.role.is_server() && m.status == Status::Left;
     add_missing(&view, missing, |m| is_removed(m) || settled.contains(&name(m)));
+    // The record names these beside the missing hosts, because `adopt -finish` cuts off both.
+    await_datacenters(handle).await?;
     if !missing.is_empty() || !handle.is_complete(&view) {
         return Err(Wait::Silently);
     }
@@ -264,7 +266,7 @@ async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Re
     for some in hosts.chunks(Announcer::MAX_BATCH) {
         check_ready(handle, some).await?;
     }
-    await_datacenters(handle).await
+    Ok(())
 }
 
 /// Fails while another datacenter reaches this one only with the former settings.

@@ -51,9 +51,10 @@ pub(super) fn inward(handle: &AgentHandle, key: &Key) -> Key {
     own.find(|own| twin(handle, own) == *key).unwrap_or(key).clone()
 }
 
-/// Whether this server's clients have a key of the WAN pool, as they do until the first rotation.
+/// Whether this server's clients have a key of the WAN pool, which a rotation would take from them.
 pub fn shares_key_with_wan(handle: &AgentHandle) -> bool {
-    handle.keys().get().is_some_and(|ring| ring.keys().any(|key| twin(handle, key) == *key))
+    handle.own_host().enforces_hosts()
+        && handle.keys().get().is_some_and(|ring| ring.keys().any(|key| twin(handle, key) == *key))
 }
 
 /// The keys that this server's WAN pool should have, the primary one first. `None` until it knows

@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper::{HeaderMap, Method, Uri};
 use quorate_agent::{
-    enrollment::{Adopts, Invitation, awaits_clients},
+    enrollment::{Adopts, Invitation},
     handle::AgentHandle,
     keyring::shares_key_with_wan,
     rpc::keys::FormerReach,
@@ -103,6 +103,10 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         let why = "the adoption still waits for servers; 'quorate adopt' prints their invitation";
         return Err(ApiError::Parameter(why.into()));
     }
+    if terms.is_server && handle.access().awaits_link() {
+        let why = "a new server would not know that this is a secondary datacenter; link it first";
+        return Err(ApiError::Parameter(why.into()));
+    }
     // The fingerprint in the invitation matches only as long as all these CAs are valid.
     for ca in issued_authorities(&info.cas) {
         let seconds_left = ca.end.saturating_sub(now()).max(1);
@@ -154,7 +158,6 @@ async fn invite_datacenter(
     let store = handle.store();
     let created = store.run(call.caller, InviteDatacenter { hash, terms: (name, terms) }).await?;
     if created.is_ok()
-        && !awaits_clients(handle)
         && shares_key_with_wan(handle)
         && let Err(e) = store.run(call.caller, RequestRotation { evicted: None }).await?
     {
