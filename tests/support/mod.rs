@@ -16,6 +16,7 @@ pub(crate) mod binary;
 pub(crate) mod browser;
 pub(crate) mod dns;
 pub(crate) mod http;
+mod load;
 pub(crate) mod place;
 pub(crate) mod process;
 pub(crate) mod random;

@@ -13,7 +13,10 @@ use std::{
     sync::OnceLock,
 };
 
-use super::watchdog::{self, Watched};
+use super::{
+    load,
+    watchdog::{self, Watched},
+};
 
 /// Brings up the loopback interface and runs the test.
 const SCRIPT: &str = r#"ip link set lo up && exec "$0" "$@""#;
@@ -81,6 +84,7 @@ fn namespaces() -> Option<&'static [&'static str]> {
 fn run_in_child(wrapper: &[&str], name: &str) {
     let exe = env::current_exe().expect("the path of this test").display().to_string();
     let test = [&exe, name, "--exact", "--nocapture", "--test-threads=1", "--include-ignored"];
+    let _turn = load::await_turn();
     let child = Watched::start(name, &[wrapper, &test].concat());
     let out = child.finish(watchdog::limit()).unwrap_or_else(|hang| panic!("{hang}"));
     // Pass on the child's output with `print!` and `eprint!`, because the test runner captures only
