@@ -5,7 +5,7 @@ use std::fs;
 use crate::{
     enrollment::hosts::{SOON, is_revoked, secret, token},
     enrollment::joining::Host,
-    support::{eventually, http, lab},
+    support::{eventually, http, lab, until},
 };
 
 #[test]
@@ -20,8 +20,9 @@ fn under_enforcement_a_new_name_counts_only_after_join() {
     client.line("gossip credential refused", SOON);
     assert!(!s1.ok("members").contains("\nc2 "));
     client.line("enforce host policies count it as failed", SOON);
-    eventually("doctor names the cause", SOON, || {
-        s1.run("doctor").stdout.contains("because its gossip is not signed")
+    until("doctor names the cause", SOON, || {
+        let said = s1.run("doctor").stdout;
+        if said.contains("because its gossip is not signed") { Ok(()) } else { Err(said) }
     });
     assert!(c1.ok(&s1.invite("")).contains("This host was enrolled as c1."));
     s1.sees("c2", "alive");
