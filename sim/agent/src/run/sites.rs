@@ -61,6 +61,10 @@ struct Site {
     standing: Standing,
     /// The latest snapshot of the site, and the global data at that time.
     backup: Option<(Vec<u8>, Globals)>,
+    /// The secrets of the site's token before a restore in the primary, unless the site has been
+    /// seen to get that token back. The primary stores only a hash of the link's secret, so it can
+    /// write the token again only when the site next reaches it.
+    tokens_before_restore: Vec<String>,
 }
 
 struct Federation {
@@ -182,6 +186,10 @@ impl Federation {
 
     fn sites_that_are(&self, standing: Standing) -> Vec<usize> {
         (0..self.sites.len()).filter(|site| self.sites[*site].standing == standing).collect()
+    }
+
+    fn linked_secondaries(&self) -> Vec<usize> {
+        self.sites_that_are(Standing::Linked).into_iter().filter(|site| *site != 0).collect()
     }
 
     /// Ends all traffic between two sites. If they are the same, cuts it off from all others.

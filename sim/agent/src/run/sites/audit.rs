@@ -20,6 +20,10 @@ impl Federation {
         let linked = self.sites_that_are(Standing::Linked);
         let removed = self.sites_that_are(Standing::Removed);
         linked.iter().chain(&removed).try_for_each(|site| self.complete(*site))?;
+        for site in self.linked_secondaries() {
+            self.sites[site].tokens_before_restore.clear();
+            self.eventually("site-replicates", |all| all.tokens_of(0, site))?;
+        }
         for &site in &linked {
             self.eventually("site-replicates", |all| all.has_globals(site))?;
         }

@@ -1,6 +1,6 @@
 //! `init`, `invite -datacenter`, `join` and `hosts -remove-datacenter`.
 
-use std::{path::Path, time::Duration};
+use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -112,6 +112,7 @@ impl Federation {
         }
         self.admit(host);
         self.sites[site].standing = Standing::Linked;
+        self.sites[site].tokens_before_restore.clear();
         self.is_calm = false;
         Some(())
     }
@@ -134,11 +135,12 @@ impl Federation {
         Some(())
     }
 
-    /// The secrets of the tokens that a server of the primary has for a secondary.
-    fn tokens_of(&mut self, server: usize, site: usize) -> Checked<Vec<String>> {
+    /// The secrets of the tokens that a server of the primary has for a secondary, and of those
+    /// that a restore may have taken from it.
+    pub(super) fn tokens_of(&mut self, server: usize, site: usize) -> Checked<Vec<String>> {
         let description = format!("Token of datacenter {}", datacenter(site));
         let all = self.read(server, "acl/tokens")?;
-        let mut secrets = Vec::new();
+        let mut secrets = BTreeSet::from_iter(self.sites[site].tokens_before_restore.clone());
         for token in all.as_array().into_iter().flatten() {
             if token["Description"] == *description {
                 let accessor = token["AccessorID"].as_str().unwrap_or_default();
@@ -147,7 +149,7 @@ impl Federation {
             }
         }
         ensure!(!secrets.is_empty(), "the primary has no '{description}'");
-        Ok(secrets)
+        Ok(Vec::from_iter(secrets))
     }
 
     /// The step `mislink`: `join` on the spare machine must refuse an invitation, and say why.

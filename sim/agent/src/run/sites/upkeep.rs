@@ -234,6 +234,12 @@ impl Federation {
         self.repair(site);
         self.is_calm = false;
         let server = self.console(site);
+        if site == 0 {
+            for secondary in self.linked_secondaries() {
+                self.sites[secondary].tokens_before_restore =
+                    self.eventually("site-command", |all| all.tokens_of(server, secondary))?;
+            }
+        }
         lock(&self.world.machines[server].disk).install(Path::new(SNAPSHOT_FILE), snapshot);
         self.run_at(server, format!("snapshot restore {SNAPSHOT_FILE}"))?;
         if site == 0 {
