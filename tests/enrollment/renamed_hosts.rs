@@ -14,6 +14,9 @@ fn under_enforcement_a_new_name_counts_only_after_join() {
     let [s1, c1] = [("s1", 11), ("c1", 12)].map(|(name, ip)| Host::new(&lab, name, ip));
     let _server = s1.set_up("init");
     c1.set_up(&s1.invite("")).kill();
+    // Acks are not signed. So an agent that returns before the server has missed it answers the
+    // probes for its former name, which then never counts as failed.
+    s1.sees("c1", "failed");
     let old = secret(&c1, "host");
     fs::write(c1.file("renamed.hcl"), r#"node_name = "c2""#).unwrap();
     let client = c1.start();
