@@ -448,9 +448,10 @@ pub(super) async fn save(p: &Parsed, client: &Client) -> CommandResult {
 /// The keys to which `save` encrypts: those `chosen` by flags, or else those of the server. The
 /// server names them in its response, so its setting applies on whichever host the command runs.
 fn recipients(chosen: &Recipients, headers: &HeaderMap) -> io::Result<Recipients> {
-    let Some(list) = headers.get(RECIPIENTS_HEADER).filter(|_| chosen.is_empty()) else {
+    if !chosen.is_empty() {
         return Ok(chosen.clone());
-    };
+    }
+    let Some(list) = headers.get(RECIPIENTS_HEADER) else { return Ok(Recipients::default()) };
     Recipients::parse(String::from_utf8_lossy(list.as_bytes()).split(','))
         .map_err(|e| io::Error::other(format!("in the server's snapshots.recipients, {e}")))
 }

@@ -49,9 +49,11 @@ impl SnapshotReader {
 
     /// The snapshot in `file`, as the body of a restore.
     pub(crate) fn upload(&self, file: File) -> Result<Upload, OpenError> {
-        let size = user_file::size(&file);
+        let file_size = user_file::size(&file);
         let content = self.open(file)?;
-        Ok(Upload { size: size.filter(|_| !content.is_encrypted()), content: Box::new(content) })
+        // The body is the decrypted snapshot, which is shorter than an encrypted file.
+        let size = if content.is_encrypted() { None } else { file_size };
+        Ok(Upload { size, content: Box::new(content) })
     }
 
     /// The command that restores `snapshot` with the same keys.

@@ -170,10 +170,13 @@ impl AclResolver {
             let error = errors.into_iter().flatten().find(|e| **e != ReplicationError::NoToken);
             failing_since = error.map(|_| failing_since.unwrap_or_else(Instant::now));
             let is_lasting = failing_since.is_some_and(|then| then.elapsed() >= FAILURE_PATIENCE);
-            _notice = error.filter(|_| is_lasting).map(|why| {
-                let notice = Notice::about(REPLICATION_FAILED, &why.to_string());
-                self.published.history.notices.hold(notice)
-            });
+            _notice = match error {
+                Some(why) if is_lasting => {
+                    let notice = Notice::about(REPLICATION_FAILED, &why.to_string());
+                    Some(self.published.history.notices.hold(notice))
+                }
+                _ => None,
+            };
         }
     }
 

@@ -231,16 +231,20 @@ async fn tend_pool(handle: &AgentHandle) {
 /// datacenter that was cut off during an eviction brings such a server back.
 async fn prune(handle: &AgentHandle, wan: &Datacenters) {
     let removed = wan.removed();
-    let (view, lan) = (wan.node().view(), handle.view());
-    let is_gone = |m: &&Member| match view.datacenter(m) {
-        own if own == lan.label.as_str() => {
-            handle.is_complete(&lan) && lan.by_id(m.record.id).is_none()
+    let wan_view = wan.node().view();
+    let lan_view = handle.view();
+    let is_gone = |m: &&Member| {
+        let datacenter = wan_view.datacenter(m);
+        if datacenter == lan_view.label.as_str() {
+            handle.is_complete(&lan_view) && lan_view.by_id(m.record.id).is_none()
+        } else {
+            removed.contains(&datacenter.to_ascii_lowercase())
         }
-        other => removed.contains(&other.to_ascii_lowercase()),
     };
-    let gone = view.members().filter(|m| m.status == Status::Failed).filter(is_gone);
+    let gone = wan_view.members().filter(|m| m.status == Status::Failed).filter(is_gone);
     let names = Vec::from_iter(gone.map(|m| m.record.name.clone()));
-    drop((view, lan));
+    drop(wan_view);
+    drop(lan_view);
     for name in names {
         // Another server may have been first.
         let _ = wan.node().force_leave(name, true).await;
