@@ -7,12 +7,13 @@ use std::{
 };
 
 use hickory_proto::{op::ResponseCode, rr::RecordType};
+use serde_json::json;
 
 use crate::{
     enrollment::{
         adoption::{has_no_fault, once},
-        datacenters::{finds, two_datacenters},
-        hosts::SOON,
+        datacenters::{finds, send, two_datacenters},
+        hosts::{SOON, secret},
         joining::Host,
     },
     mesh::proxies::echo,
@@ -135,6 +136,30 @@ fn the_host_proxy_reaches_another_datacenter_by_a_virtual_name_and_an_upstream()
     first.kill();
     assert_eq!(virtual_ip(&client, "db.virtual.dc2.consul"), ip, "it needs no server");
     connect(addresses[0]);
+}
+
+#[test]
+fn why_follows_the_failover_of_a_prepared_query() {
+    let Some(lab) = lab!() else { return };
+    let [s1, t1] = &[("s1", 11), ("t1", 21)].map(|(h, n)| Host::new(&lab, h, n));
+    let [first, mut second] = two_datacenters(s1, t1);
+    let failover = json!({ "Datacenters": ["dc9", "dc2"] });
+    let query = json!({ "Name": "any-db", "Service": { "Service": "db", "Failover": failover } });
+    send(&first, &secret(s1, "management"), "POST /v1/query", &query);
+    let why = "why any-db.query.consul";
+    let unknown = "fails over to dc9, but there is no datacenter dc9";
+    let empty = "fails over to dc2, but dc2 has no instance of db";
+    says(s1, why, &[unknown, "invite -datacenter=SECONDARY", empty]);
+
+    t1.ok("services register -name=db -port=5432");
+    says(s1, why, &["db on t1 (127.0.0.21:5432): in DNS", "the hosts in dc2"]);
+    s1.ok("services register -name=db -port=5432");
+    let text = says(s1, why, &["db on s1 (127.0.0.11:5432): in DNS"]);
+    assert!(!text.contains("fails over"), "{text}");
+    s1.ok("maint -enable -service=db");
+    says(s1, why, &["db on s1 (127.0.0.11:5432): not in DNS", "dc2, which has a healthy instance"]);
+    second.kill();
+    says(s1, why, &["fails over to dc2, but", "wan-unreachable"]);
 }
 
 #[test]

@@ -63,7 +63,7 @@ pub(crate) fn finds(agent: &Agent, name: &str, n: u8) {
 }
 
 /// Repeats a request until it succeeds, and returns its answer.
-fn send(agent: &Agent, token: &str, line: &str, body: &Value) -> Value {
+pub(crate) fn send(agent: &Agent, token: &str, line: &str, body: &Value) -> Value {
     let (method, path) = line.split_once(' ').unwrap();
     let path = format!("{path}?token={token}");
     let (answer, _) = until(line, SOON, || {

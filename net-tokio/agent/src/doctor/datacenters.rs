@@ -87,7 +87,7 @@ fn instance(entry: &Value) -> RemoteInstance {
     RemoteInstance {
         node: text(&entry["Node"]["Node"]),
         address,
-        port: port.filter(|_| !is_udp).unwrap_or(0),
+        port: if is_udp { 0 } else { port.unwrap_or(0) },
         is_healthy: checks.all(|check| check["Status"] != "critical"),
     }
 }

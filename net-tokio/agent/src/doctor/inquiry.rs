@@ -5,12 +5,13 @@ use std::net::IpAddr;
 use quorate_catalog::{
     dns::{
         DnsConfig, Zone, ZoneError,
-        meaning::{Meaning, meaning, remote},
+        meaning::{Meaning, RemoteName, meaning, remote},
     },
     doctor::{
         observation::Way,
         trace::{Barrier, DnsReply, Inquiry, LastInstance},
     },
+    record::CheckStatus,
     view::Status,
 };
 use store::{
@@ -23,6 +24,8 @@ use crate::{catalog::history::now, handle::AgentHandle};
 
 /// For this long, a node that has left explains why its service is missing.
 const LEFT_SECONDS: u64 = 86_400;
+/// Maximum number of failover datacenters that are examined. Each silent one takes a second.
+const MAX_FAILOVERS: usize = 4;
 
 /// Examines `name`, which is a service, a node or a DNS name. The result has nothing that `who` may
 /// not read.
@@ -106,13 +109,14 @@ pub async fn inquire(handle: &AgentHandle, who: &Who, name: &str) -> Result<Inqu
         sources: Vec::new(),
         denial: None,
         remote: None,
+        failovers: Vec::new(),
     };
     add_mesh(handle, who, &mut inquiry);
     Ok(inquiry)
 }
 
-/// Like [`inquire`], and also asks the datacenter in the name, if that is another one. `caller` has
-/// the token of `who`.
+/// Like [`inquire`], and also asks the other datacenter in the name, or those to which its prepared
+/// query fails over. `caller` has the token of `who`.
 ///
 /// # Errors
 /// Fails if the agent's domain is not valid in DNS.
@@ -124,8 +128,12 @@ pub async fn inquire_anywhere(
     name: &str,
 ) -> Result<Inquiry, ZoneError> {
     let mut inquiry = inquire(handle, who, name).await?;
+    if !inquiry.is_dns_name {
+        return Ok(inquiry);
+    }
     let zone = Zone::new(&handle.info, DnsConfig::default())?;
-    let Some(wanted) = remote(&zone, name).filter(|_| inquiry.is_dns_name) else {
+    let Some(wanted) = remote(&zone, name) else {
+        Box::pin(add_failovers(handle, caller, &mut inquiry)).await;
         return Ok(inquiry);
     };
     let mut found = Box::pin(datacenters::ask(handle, caller, &wanted)).await;
@@ -151,6 +159,45 @@ pub async fn inquire_anywhere(
     inquiry.remote = Some(found);
     add_mesh(handle, who, &mut inquiry);
     Ok(inquiry)
+}
+
+/// If the name is a prepared query that finds nothing here, asks its failover datacenters in turn,
+/// until one has a healthy instance.
+async fn add_failovers(handle: &AgentHandle, caller: &Caller, inquiry: &mut Inquiry) {
+    let Meaning::Query(name) = &inquiry.meaning else { return };
+    let service = &inquiry.service;
+    let is_unanswered = matches!(inquiry.reply, DnsReply::Missing | DnsReply::Error);
+    if service.is_empty() || !is_unanswered && has_healthy_instance(handle, service) {
+        return;
+    }
+    let Ok(query) = handle.access().prepared(name).await else { return };
+    let targets = handle.federation().datacenters_for(&query.service.failover).await;
+    for datacenter in targets.into_iter().take(MAX_FAILOVERS) {
+        let datacenter = datacenter.to_ascii_lowercase();
+        let wanted = RemoteName { datacenter, service: service.clone(), is_virtual: false };
+        let mut found = datacenters::ask(handle, caller, &wanted).await;
+        // A query with a token of its own does not use the token for DNS.
+        if !query.token.is_empty() {
+            found.barrier.take_if(|why| matches!(why, Barrier::Hidden | Barrier::Refused(_)));
+        }
+        let serves = found.barrier.is_none() && found.has_healthy_instance();
+        if serves && !is_unanswered && !handle.view().services.is_offered(service) {
+            // No instance here needs an explanation, so the path leads to that datacenter.
+            inquiry.failovers.clear();
+            inquiry.remote = Some(found);
+            return;
+        }
+        inquiry.failovers.push(found);
+        if serves {
+            return;
+        }
+    }
+}
+
+fn has_healthy_instance(handle: &AgentHandle, service: &str) -> bool {
+    let view = handle.view();
+    let Some(service) = view.services.get(service) else { return false };
+    service.instances().iter().any(|instance| view.health(instance) != CheckStatus::Critical)
 }
 
 /// The node that has left with the last instance of a service, and has not come back.

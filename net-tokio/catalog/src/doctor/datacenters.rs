@@ -86,6 +86,37 @@ fn not_copied(why: &str) -> Finding {
 }
 
 impl Remote {
+    /// Whether the datacenter has shown the caller a healthy instance.
+    pub fn has_healthy_instance(&self) -> bool {
+        self.instances.iter().any(|one| one.is_healthy)
+    }
+
+    /// Adds to the findings about the local instances of `service` what a prepared query gets when
+    /// it fails over to this datacenter.
+    pub(super) fn explain_failover(
+        &self,
+        known: &Evidence<'_>,
+        service: &str,
+        found: &mut Vec<Finding>,
+    ) {
+        let there = &self.datacenter;
+        let faults = match &self.barrier {
+            Some(barrier) => explain(known, there, barrier),
+            None if !self.has_healthy_instance() => vec![self.no_healthy_instance(service)],
+            None => {
+                if let Some(last) = found.last_mut() {
+                    last.cause +=
+                        &format!("; the query fails over to {there}, which has a healthy instance");
+                }
+                return;
+            }
+        };
+        for mut fault in faults {
+            fault.cause = format!("the query fails over to {there}, but {}", fault.cause);
+            found.push(fault);
+        }
+    }
+
     /// The first step of the path that fails beyond this datacenter, with its findings. `service`
     /// is empty if the name has none that the caller may read.
     pub(super) fn failing_step(
@@ -104,7 +135,7 @@ impl Remote {
         if is_answered && !self.is_virtual {
             return None;
         }
-        if !service.is_empty() && !self.instances.iter().any(|one| one.is_healthy) {
+        if !service.is_empty() && !self.has_healthy_instance() {
             return Some((INSTANCES, vec![self.no_healthy_instance(service)]));
         }
         let (cause, fix) = match reply {
@@ -161,10 +192,6 @@ impl Remote {
 
 fn explain(known: &Evidence<'_>, there: &str, barrier: &Barrier) -> Vec<Finding> {
     let name = argument(there, "NAME");
-    let link = format!(
-        "run 'quorate invite -datacenter={name}' in the primary datacenter, and 'quorate join' \
-         with that invitation on a server of {there}"
-    );
     let global_token = "create a global token with 'quorate acl token create \
                         -templated-policy=builtin/dns', and run 'quorate acl set-agent-token dns \
                         SECRET' here";
@@ -172,15 +199,22 @@ fn explain(known: &Evidence<'_>, there: &str, barrier: &Barrier) -> Vec<Finding>
         Barrier::Unknown(all) => (
             FindingId::NameUnknown,
             format!("there is no datacenter {there} in the WAN pool, which has {}", listed(all)),
+            // Either side may be the secondary one, as after `init -restore` here.
             format!(
-                "correct the name, or {link}. If {there} was set up by hand, 'quorate join -wan \
+                "correct the name, or link the secondary datacenter: run 'quorate invite \
+                 -datacenter=SECONDARY' in the primary, and 'quorate join' with that invitation on \
+                 a server of the secondary. If {there} was set up by hand, 'quorate join -wan \
                  ADDRESS' on a server there connects it, or says why not"
             ),
         ),
         Barrier::Removed => (
             FindingId::NameUnknown,
             format!("the datacenter {there} was removed from the federation"),
-            format!("use another datacenter; to trust {there} again, {link}"),
+            format!(
+                "use another datacenter; to trust {there} again, run 'quorate invite \
+                 -datacenter={name}' in the primary datacenter, and 'quorate join' with that \
+                 invitation on a server of {there}"
+            ),
         ),
         Barrier::NoServer => (
             FindingId::WanUnreachable,

@@ -61,8 +61,11 @@ pub struct Inquiry {
     pub dns_lacks: Option<&'static str>,
     /// Whether `service` is used through the mesh, or has intentions of its own.
     pub is_protected: bool,
-    /// What the other datacenter says, if the name is in one.
+    /// What the other datacenter says, if the name is in one, or is a prepared query for a service
+    /// that only a failover datacenter has.
     pub remote: Option<Remote>,
+    /// What the failover datacenters say, if the name is a prepared query that finds nothing here.
+    pub failovers: Vec<Remote>,
 }
 
 /// The removal of a service's last instance.
@@ -113,7 +116,7 @@ pub enum Contact {
 pub struct Trace {
     /// The service behind the name, or empty.
     pub service: String,
-    /// The datacenter in the name, unless that is the agent's own.
+    /// The datacenter to which the name leads, unless that is the agent's own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub datacenter: Option<String>,
     /// Whether the path leads through the mesh.
@@ -154,6 +157,11 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         step.findings.extend(findings);
     }
     for step in &mut steps {
+        if step.name == INSTANCES {
+            for failover in &asked.failovers {
+                failover.explain_failover(&known, &asked.service, &mut step.findings);
+            }
+        }
         step.findings = merge(step.findings.drain(..).filter(|f| reader.may_read(f)));
         step.findings.iter_mut().for_each(|f| add_details(f, asked, reader));
         if step.name == INSTANCES {

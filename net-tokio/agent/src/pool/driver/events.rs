@@ -256,7 +256,9 @@ const OTHER_KEY_ENROLLED: &str = "that agent and this one encrypt with different
 /// Advice for the log when two datacenters use different gossip keys.
 const OTHER_POOL_KEY: &str = "that datacenter and this one encrypt with different keys; run \
                               'keyring -install' and 'keyring -use' with the current key on an \
-                              agent of the one that lacks it";
+                              agent of the one that lacks it, but only if it was set up by hand; a \
+                              linked datacenter fetches the key unless it was removed, which \
+                              'quorate doctor' there reports";
 
 /// Advice for the log when an address turns out to belong to an agent of another cluster.
 const REUSED: &str = "if an address was reused, remove its former member with 'quorate force-leave \
