@@ -403,13 +403,14 @@ pub(super) fn follow(cx: &PlanContext<'_>, told: &Federation, is_new: bool) -> H
     }
     let mut ops = Vec::from_iter(update(cx.state, FEDERATION_LINK, link));
     ops.extend(update(cx.state, Federation::SITES, &told.sites));
-    if is_new {
-        ops.extend(localize_management_tokens(cx));
-    }
+    ops.extend(localize_management_tokens(cx));
     commit(ops)
 }
 
 /// The operations that mark the tokens of servers as local which have enrolled before the link.
+///
+/// A server's enrollment and the link can be planned at the same time, so that neither sees the
+/// other. Each later answer of the primary therefore checks the tokens again.
 fn localize_management_tokens(cx: &PlanContext<'_>) -> Vec<Op> {
     let mut ops = Vec::new();
     for host in records(cx.state).map(EnrolledHost::of) {

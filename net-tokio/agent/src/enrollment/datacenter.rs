@@ -171,10 +171,8 @@ async fn confirm(handle: &AgentHandle, link: Link) -> Result<(), EnrollError> {
         told = client::request_link((&newer, &name), &servers, link, request).await;
     }
     let told = told?;
-    if read(handle).await.as_ref() != Some(&told) {
-        // If this fails, the next round repeats it.
-        let _ = handle.leader().run(&Caller::Anybody, FollowPrimary { told: (told, false) }).await;
-    }
+    // This writes only what differs. If it fails, the next round repeats it.
+    let _ = handle.leader().run(&Caller::Anybody, FollowPrimary { told: (told, false) }).await;
     Ok(())
 }
 
