@@ -2,7 +2,7 @@
 //! users apart, coexists with other network setups, and reacts to a revoked token.
 
 use std::{
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::{SocketAddr, TcpListener, TcpStream},
     os::unix::net::UnixListener,
     process::Command,
@@ -66,11 +66,19 @@ fn sockets_of(user: u32, at: &str, count: usize) -> Vec<(Socket, SocketAddr)> {
     all.into_iter().map(|socket| (socket.unwrap(), at)).collect()
 }
 
-fn connect(user: u32, to: &str) -> TcpStream {
-    let (socket, to) = socket_of(user, to);
-    socket.connect(&to.into()).unwrap();
+/// The proxy refuses a connection by resetting it, which may happen before `connect` has returned.
+/// The stream then gives no data, as after a later reset.
+fn open((socket, to): (Socket, SocketAddr)) -> TcpStream {
+    match socket.connect(&to.into()) {
+        Err(e) if e.kind() == ErrorKind::ConnectionReset => {}
+        connected => connected.unwrap(),
+    }
     socket.set_read_timeout(Some(SOON)).unwrap();
     socket.into()
+}
+
+fn connect(user: u32, to: &str) -> TcpStream {
+    open(socket_of(user, to))
 }
 
 /// Connects as the Unix user `user`, and returns the service's greeting. Empty if the connection is
@@ -247,8 +255,9 @@ fn a_program_cannot_pass_for_its_host() {
     eventually("also for one of two services", SOON, || ask(POSTGRES, DB).is_empty());
 
     let (socket, to) = socket_of(SHOP, DB);
-    socket.bind_device(Some(b"lo")).and_then(|()| socket.connect(&to.into())).unwrap();
-    assert!(TcpStream::from(socket).read(&mut [0]).is_err(), "bound to an interface");
+    socket.bind_device(Some(b"lo")).unwrap();
+    let answer = socket.connect(&to.into()).and_then(|()| TcpStream::from(socket).read(&mut [0]));
+    assert_eq!(answer.unwrap_err().kind(), ErrorKind::ConnectionReset, "bound to an interface");
 
     let mut send_and_close = |user: u32| {
         proxy.signal(Signal::STOP);
@@ -304,7 +313,7 @@ fn a_revoked_token_ends_connections_and_a_stopped_agent_does_not() {
         stream
     };
     let is_reset = |mut stream: TcpStream| {
-        stream.read(&mut [0]).is_err_and(|e| e.kind() == std::io::ErrorKind::ConnectionReset)
+        stream.read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::ConnectionReset)
     };
     let of_shop = open(SHOP);
     let of_host = open(STRANGER);
@@ -508,10 +517,6 @@ fn a_user_with_many_connections_keeps_nobody_out() {
     let agent = agent(&lab, SERVICES);
     let proxy = proxy(&agent, "");
     let sockets = |to: &str, count| sockets_of(STRANGER, to, count);
-    let open = |(socket, to): (Socket, SocketAddr)| {
-        socket.connect(&to.into()).and_then(|()| socket.set_read_timeout(Some(SOON))).unwrap();
-        TcpStream::from(socket)
-    };
     let hold = |all: Vec<_>| Vec::from_iter(all.into_iter().map(open));
 
     // Exhaust the agent's HTTP connections. The proxy must still get the instances from it.
