@@ -3,6 +3,7 @@
 Host `n` has the address 10.0.0.n. The hosts reach only each other and the script.
 """
 
+import argparse
 import contextlib
 import os
 import shutil
@@ -43,6 +44,12 @@ def shell(n: int, line: str) -> str:
     if done.returncode:
         raise OSError(f"n{n}$ {line}\n{done.stdout}")
     return done.stdout
+
+
+def operate(n: int, line: str) -> str:
+    out = shell(n, line)
+    say(f"n{n}$ {line}\n{out}".rstrip())
+    return out
 
 
 def put(n: int, path: str, text: str) -> None:
@@ -90,6 +97,21 @@ def power_off(n: int, cgroup: Path) -> None:
     parent.wait()
     until("the end", lambda: "populated 0" in (cgroup / f"n{n}/cgroup.events").read_text())
     harness.run("find", cgroup / f"n{n}", "-depth", "-type", "d", "-delete")
+
+
+def package_parser(description: str | None) -> argparse.ArgumentParser:
+    """The arguments of a script that installs quorate's package on its hosts."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("package", type=Path, nargs="?", help="default: from scripts/release")
+    parser.add_argument("--logs", type=Path, help="a directory for the journal of each host")
+    return parser
+
+
+def find_package(given: Path | None) -> Path:
+    package = given or next(TARGET.glob("dist/*.deb"), None)
+    if not package:
+        sys.exit("there is no package; run scripts/release")
+    return package.resolve()
 
 
 def debian() -> Path:

@@ -51,6 +51,7 @@ use quorate_agent::{
         node::Stopped,
         retry::{self, Join},
     },
+    rpc::keys::FormerReach,
     servers::StoreServer,
     services::{self, LocalError, LocalParts, LocalTasks, Scripts},
 };
@@ -186,12 +187,18 @@ impl Agent {
         let former_member = stored.durable.peers.first().map(|peer| peer.addr);
         let has_run = stored.durable.generation > 0;
         config.keys = stored.keys(configured.clone(), is_enrolled);
-        let reach = former_trust::prepare(&mut config, former.is_some(), has_run).await?;
+        let trust = former_trust::prepare(&mut config, former.is_some(), has_run).await?;
+        let reach = trust.reach;
 
         // Load certificates and bind all sockets, so that mistakes show before gossip starts.
         let has_https = !config.http.https_addrs.is_empty();
         let tls = Tls::new(config.tls.clone(), has_https, !config.grpc.tls_addrs.is_empty())?;
-        let tls = tls.with_former(former, reach)?;
+        let tls = match (&trust.tokens, &dir) {
+            (Some(_), Some(dir)) if reach != FormerReach::Nobody => {
+                tls.with_former(former, FormerReach::Nobody)?.with_exposed(dir)?
+            }
+            _ => tls.with_former(former, reach)?,
+        };
         config.http.bridge = migration::bridge(&mut config, &tls)?;
         let sockets = Sockets::bind(&config, &tls, &mut ports)?;
 
@@ -230,6 +237,9 @@ impl Agent {
             },
         );
         handle.late_ports = ports.late();
+        if let Some([former, new]) = trust.tokens {
+            handle.access().use_former_tokens(former, new);
+        }
         handle.snapshot_recipients = Arc::new(recipients);
         if let Some(host) = &mut host {
             host.complete(&handle, has_run).await;
@@ -281,6 +291,9 @@ impl Agent {
 
         // Serve clients last. Until then, their requests wait in the bound sockets.
         until_started(&handle).await;
+        if is_enrolled && let Some(dir) = &dir {
+            enrollment::until_linked(&handle, dir).await;
+        }
         let dns = sockets.dns.start(&handle, config.dns, config.http.max_connections)?;
         responders.extend(dns.as_ref().map(|dns| dns.server.responder()));
         metrics.dns = dns.as_ref().map(|dns| dns.server.counters());

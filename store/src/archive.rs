@@ -29,6 +29,11 @@ pub const UNRELATED: &str = "Warning: The snapshot is from another cluster, so i
     tokens and its agent CAs are not restored. To replace that cluster, use 'quorate init \
     -restore'.";
 
+/// The warning after the restore of a snapshot whose secrets the cluster has replaced since.
+#[doc(hidden)]
+pub const BEFORE_REKEYING: &str = "Warning: The snapshot is older than the last 'quorate rekey', \
+    so its tokens, policies, roles, auth methods, hosts and CAs are not restored.";
+
 /// The first bytes of `state.bin`. The last character is the version of the format.
 const MAGIC: &[u8; 8] = b"quorate1";
 /// Replaces [`MAGIC`] for a state that version 0.4.0 cannot read. It makes agents of that version

@@ -48,6 +48,18 @@ pub struct Method {
     pub(crate) config: Value,
 }
 
+impl Method {
+    /// Whether the configuration has a secret with which the cluster calls the provider.
+    pub(crate) fn has_secret(&self) -> bool {
+        const SECRETS: [&str; 3] =
+            ["oidcclientsecret", "oidcdeviceclientsecret", "serviceaccountjwt"];
+        self.config.as_object().into_iter().flatten().any(|(name, value)| {
+            SECRETS.contains(&&*crate::text::reader::plain_name(name))
+                && !crate::text::reader::is_empty(value)
+        })
+    }
+}
+
 // `Debug` omits the configuration, which can contain a secret.
 shows!(Method { name });
 

@@ -9,6 +9,7 @@
 //! - `codec` encodes commands, with their write IDs, stamps and flags.
 //! - `command` has the commands of the Raft log.
 //! - `journal` records who has changed what.
+//! - `rekeyed` keeps replaced secrets from coming back in a restore.
 //! - `restored_hosts` keeps the enrolled hosts in a restore.
 //! - `restore` says what a restore keeps of the current data.
 //! - `locks` has the records that tie sessions to hosts, and the minimum of fencing tokens.
@@ -43,6 +44,7 @@ pub mod migration;
 pub(crate) mod own;
 mod parts;
 mod query;
+mod rekeyed;
 mod restore;
 mod restored_hosts;
 mod servers;
@@ -73,6 +75,7 @@ pub use machine::{Changes, State};
 pub use own::{AGENT_CAS, Key};
 pub use parts::Contents;
 pub use query::{Answer, Query, Topic};
+pub(crate) use rekeyed::Rekeyed;
 #[doc(hidden)]
 pub use restore::RestoreFlags;
 pub use servers::{Server, ServerChange, Servers};

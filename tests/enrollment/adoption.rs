@@ -85,6 +85,14 @@ fn serving(agent: &Agent, command: impl FnOnce() -> String) -> String {
     })
 }
 
+pub(super) fn has_only_advice(host: &Host<'_>, advice: &str) {
+    until("doctor has only advice", SOON, || {
+        let said = host.run("doctor").stdout;
+        let has_fault = said.lines().any(|line| line.starts_with("fault "));
+        if said.contains(advice) && !has_fault { Ok(()) } else { Err(said) }
+    });
+}
+
 pub(super) fn has_no_fault(host: &Host<'_>) {
     until("doctor finds no fault", SOON, || {
         let output = host.run("doctor");
@@ -133,6 +141,7 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     s1.fails("invite", "the adoption still waits for servers");
     serving(&agents[1], || once(s2, &join));
     shows(s1, "Missing: s3.");
+    has_only_advice(s1, "not joined: s3");
     works_as_before();
 
     once(s3, &join);
@@ -156,7 +165,7 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     shows(s1, "Missing: c2.");
     works_as_before();
 
-    once(c2, &s1.invite(""));
+    once(c2, &s1.invite("-service=cache"));
     is_done(s1);
     works_as_before();
     assert!(once(s1, "adopt").contains("This cluster is adopted."));
@@ -171,6 +180,10 @@ fn an_open_cluster_keeps_serving_its_applications_and_then_limits_its_hosts() {
     eventually("the leader knows who would lose access", SOON, || {
         s1.run("acl default deny").stdout.contains(r#"key "a" { policy = "write" }"#)
     });
+    let keep = "hosts -node=c2 -allow=db";
+    assert!(s1.run("acl default deny").stdout.contains(keep), "db would leave DNS");
+    once(s1, keep);
+    assert!(!s1.ok("acl suggest").contains("keyring"), "the leader's own requests count");
     once(s1, "acl default deny -yes");
     eventually("it is denied", SOON, || agents[3].put("/v1/kv/a").status == 403);
     assert_eq!(agents[3].put("/v1/kv/a?token=made-up").status, 403);

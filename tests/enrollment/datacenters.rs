@@ -95,6 +95,8 @@ fn one_invitation_adds_a_datacenter_whose_hosts_use_the_first_one() {
     let said = once(t1, &join);
     assert!(said.contains("Created dc2, federated with dc1."), "{said}");
     let _second = t1.start();
+    t1.ok("intention create -deny early db");
+    assert!(s1.ok("intention list").contains("early"), "the first write goes to the primary");
     let _third = t2.set_up(&t1.invite("-server"));
     let far = d1.set_up(&t1.invite("-service=db"));
     let settings = fs::read(t1.file("cluster.hcl")).unwrap();
@@ -463,4 +465,18 @@ fn a_secondary_datacenter_with_policies_of_its_own_is_not_adopted() {
     t1.ok(&format!("kv put -token={ROOT} a b"));
     t1.fails(&format!("adopt -yes -token={ROOT}"), "which replication would delete");
     assert!(!t1.file("cluster.hcl").exists());
+}
+
+#[test]
+fn validate_refuses_to_make_the_cluster_a_secondary_datacenter() {
+    let Some(lab) = lab!() else { return };
+    let s1 = Host::new(&lab, "s1", 11);
+    s1.ok(&format!("init -datacenter=dc2 {}", s1.flags()));
+    let validate = format!("validate {}", s1.file("").display());
+    fs::write(s1.file("wan.hcl"), r#"primary_datacenter = "dc2""#).unwrap();
+    s1.ok(&validate);
+    for key in ["primary_datacenter", "acl_datacenter"] {
+        fs::write(s1.file("wan.hcl"), format!(r#"{key} = "dc1""#)).unwrap();
+        s1.fails(&validate, "cannot be a secondary datacenter");
+    }
 }

@@ -142,10 +142,11 @@ const BENCHMARKS: [&str; 21] = [
 ];
 
 /// Scripts that are used in a way that [`started_by`] does not see, and the file that uses each.
-const HELPERS: [(&str, &str); 12] = [
+const HELPERS: [(&str, &str); 14] = [
     ("cluster.py", "scripts/enroll-many"),
     ("compare-with-consul", "tests/compatibility/recorded_answers.rs"),
     ("debian-packages", "scripts/image"),
+    ("guide.py", "scripts/try-federation"),
     ("harness.py", "scripts/agent-memory"),
     ("migration_lab.py", "scripts/try-migrate"),
     ("manual_lab.py", "scripts/try-recipes"),
@@ -154,6 +155,7 @@ const HELPERS: [(&str, &str); 12] = [
     ("power_loss.py", "scripts/compare-speed"),
     ("screenshot", "tests/ui/readme_picture.rs"),
     ("systemd_lab.py", "scripts/try-boot"),
+    ("traffic.py", "scripts/try-adopt"),
     ("two-hosts", "tests/manual/tours.rs"),
 ];
 

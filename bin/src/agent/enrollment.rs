@@ -4,11 +4,10 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use net_tokio::{
-    enrollment::{Standing, former_files::REQUEST, standing},
+    enrollment::{Standing, former_files::has_request, standing},
     handle::AgentHandle,
-    rpc::keys::FormerReach,
 };
-use quorate_host::{fs, thread::spawn_blocking};
+use quorate_host::thread::spawn_blocking;
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -69,32 +68,25 @@ pub(super) async fn follow(
     }
 }
 
-/// Waits until `adopt` or `join` has enrolled this host, or `adopt -abort` has undone that. Returns
-/// the new plan. The settings are read only while such a command has left its request.
-pub(super) async fn until_adoption_changes(
-    handle: &AgentHandle,
-    plan: &Plan,
-    replan: &Replan,
-) -> Box<Plan> {
-    let is_enrolled = plan.agent.enrollment.is_on();
-    let Some(request) = plan.agent.data_dir.as_ref().map(|dir| dir.join(REQUEST)) else {
-        return pending().await;
-    };
+/// Waits until `adopt`, `rekey` or `join` has given this host other secrets, or `adopt -abort` has
+/// undone that. Returns the new plan. The settings are read only while such a command has left its
+/// request.
+pub(super) async fn until_secrets_change(plan: &Plan, replan: &Replan) -> Box<Plan> {
+    let Some(dir) = &plan.agent.data_dir else { return pending().await };
     let mut reported = None;
-    while !is_enrolled || handle.store().keys().former_reach() == FormerReach::Servers {
+    loop {
         sleep(POLL_INTERVAL).await;
-        let request = request.clone();
+        let dir = dir.clone();
         let replan = Arc::clone(replan);
-        let read = move || fs::exists(request).then(|| replan().map(Box::new));
+        let read = move || has_request(&dir).then(|| replan().map(Box::new));
         match spawn_blocking(read).await.ok().flatten() {
-            Some(Ok(new)) if new.agent.enrollment.is_on() != is_enrolled => return new,
+            Some(Ok(new)) if host_token(&new) != host_token(plan) => return new,
             Some(Err(e)) if reported.replace(e.to_string()) != Some(e.to_string()) => {
-                warn!(error = %e, "adoption: the new settings are not used: {e}");
+                warn!(error = %e, "the new secrets of this host are not used: {e}");
             }
             _ => {}
         }
     }
-    pending().await
 }
 
 /// Takes a removed host out of its cluster. If that fails, the others see a failure.

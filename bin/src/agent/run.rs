@@ -337,7 +337,7 @@ async fn run_once(
             next = enrollment::follow(&handle, plan, restart) => {
                 return suspend(agent, reloader, next).await;
             }
-            next = enrollment::until_adoption_changes(&handle, plan, restart) => {
+            next = enrollment::until_secrets_change(plan, restart) => {
                 return suspend(agent, reloader, Some(next)).await;
             }
         }

@@ -108,6 +108,7 @@ pub(crate) enum Ask {
     RaftRemove,
     RaftTransfer,
     Register,
+    Rekey,
     Reload,
     Rtt,
     SnapshotRestore,

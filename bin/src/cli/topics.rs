@@ -9,7 +9,10 @@ pub(super) const SECTIONS: [(&str, &[&str]); 8] = [
     ("Cluster", &["init", "invite", "join", "leave", "force-leave", "operator", "snapshot"]),
     ("Local agent", &["reload", "validate", "maint", "migrate"]),
     ("Service mesh", &["connect", "intention", "config", "certificate", "acme"]),
-    ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "hosts", "adopt"]),
+    (
+        "Security",
+        &["acl", "login", "logout", "tls", "keygen", "keyring", "hosts", "adopt", "rekey"],
+    ),
     ("Automation", &["watch", "lock", "event"]),
     ("Troubleshooting", &["doctor", "monitor", "history", "info", "rtt"]),
     ("CLI", &["version", "completion", "man"]),

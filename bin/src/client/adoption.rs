@@ -32,7 +32,7 @@ pub(crate) struct Survey {
     pub(crate) domain: String,
     pub(crate) is_server: bool,
     pub(crate) has_acls: bool,
-    is_federated: bool,
+    pub(super) is_federated: bool,
     /// Whether the token has hidden members.
     pub(crate) is_filtered: bool,
     has_key: bool,
@@ -117,6 +117,24 @@ impl Survey {
         list(&names)
     }
 
+    /// Whether a live server other than this one has joined the first phase.
+    pub(crate) fn has_joined_peer(&self) -> bool {
+        let joined = self.adoption.iter().flat_map(|adoption| &adoption.joined);
+        let is_alive =
+            |id: &String| self.members.iter().any(|m| m.tag("id") == id && m.status() == "alive");
+        joined.filter(|id| **id != self.node_id).any(is_alive)
+    }
+
+    /// The names of the members that are not running, as a line for a preview.
+    pub(super) fn absentees(&self) -> String {
+        let down = self.members.iter().filter(|m| m.status() != "alive");
+        let down = BTreeSet::from_iter(down.map(|m| m.name.clone()));
+        if down.is_empty() {
+            return String::new();
+        }
+        format!("These hosts are not running, and must join, too: {}.\n", list(&down))
+    }
+
     /// What an adoption will change.
     pub(crate) fn preview(&self) -> String {
         let servers = self.members.iter().filter(|m| is_server(m)).count();
@@ -138,15 +156,12 @@ impl Survey {
              - After the servers, only hosts that have joined can save or restore snapshots.\n  \
              - When all hosts have joined, gossip {gossip}, and host policies are enforced.\n\
              Node IDs, keys, sessions, registrations and your settings stay.\n\
-             Enforcement refuses hosts that have not joined, and services that a host's invitation \
-             leaves out.\nIt waits for both until you run 'quorate adopt -finish'.\n",
+             Enforcement refuses hosts that have not joined, and under default deny also services \
+             that a host's\ninvitation leaves out. It waits for both until you run 'quorate adopt \
+             -finish'.\n",
             self.datacenter
         );
-        let down = self.members.iter().filter(|m| m.status() != "alive");
-        let down = BTreeSet::from_iter(down.map(|m| m.name.clone()));
-        if !down.is_empty() {
-            text += &format!("These hosts are not running, and must join, too: {}.\n", list(&down));
-        }
+        text += &self.absentees();
         if self.is_federated {
             text += "The adoption ends only once all datacenters are adopted, and linked with \
                      'quorate invite -datacenter'.\nEach secondary one needs primary_datacenter \
@@ -157,22 +172,46 @@ impl Survey {
     }
 }
 
-/// The phase of an unfinished adoption, and who is missing.
+/// The command that begins and finishes it.
+const fn command(adoption: &Adoption) -> &'static str {
+    if adoption.is_rekeying { "quorate rekey" } else { "quorate adopt" }
+}
+
+/// What the leader replaces in the last phase.
+const fn last_secrets(adoption: &Adoption) -> &'static str {
+    if adoption.is_rekeying { "the gossip key and the service CA" } else { "the gossip key" }
+}
+
+/// The phase of an unfinished adoption or rekeying, and who is missing.
 pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
+    let command = command(adoption);
+    let forgotten = adoption.forgotten_servers(&pool_members(members));
+    let way_out = match forgotten.is_empty() {
+        true => String::new(),
+        false => format!(".\n'{command} -finish' goes on without {}", list(&forgotten)),
+    };
     let (phase, missing, step) = match adoption.phase {
         Phase::Done => return String::new(),
-        Phase::Servers => {
-            let step = "'quorate adopt' on a server that has joined prints their invitation";
-            ("1 of 3: the servers join", adoption.missing_servers(&pool_members(members)), step)
+        Phase::Servers => (
+            "1 of 3: the servers join".to_owned(),
+            adoption.missing_servers(&pool_members(members)),
+            format!("'{command}' on a server that has joined prints their invitation{way_out}"),
+        ),
+        Phase::Clients => (
+            "2 of 3: the clients join".to_owned(),
+            adoption.missing.clone(),
+            format!(
+                "'quorate invite -uses=N' prints an invitation.\nIf the rest are off or gone for \
+                 good, '{command} -finish' ends the wait"
+            ),
+        ),
+        Phase::Closing => {
+            let phase = format!("3 of 3: the leader replaces {}", last_secrets(adoption));
+            (phase, BTreeSet::new(), String::new())
         }
-        Phase::Clients => {
-            let step = "'quorate invite -uses=N' prints an invitation.\nIf the rest are off or \
-                        gone for good, 'quorate adopt -finish' ends the wait";
-            ("2 of 3: the clients join", adoption.missing.clone(), step)
-        }
-        Phase::Closing => ("3 of 3: the leader replaces the gossip key", BTreeSet::new(), ""),
     };
-    let mut text = format!("Adoption, phase {phase}.\n");
+    let title = if adoption.is_rekeying { "Rekeying" } else { "Adoption" };
+    let mut text = format!("{title}, phase {phase}.\n");
     if !missing.is_empty() {
         text += &format!("Missing: {}.\n{step}.\n", list(&missing));
     }
@@ -182,27 +221,32 @@ pub(crate) fn progress(adoption: &Adoption, members: &[Member]) -> String {
     text
 }
 
-async fn read_begun(client: &Client) -> CommandResult<Adoption> {
+/// The record, if the command of `p` has begun it.
+async fn read_begun(p: &Parsed, client: &Client) -> CommandResult<Adoption> {
+    let wanted = Adoption { is_rekeying: p.spec.name == "rekey", ..Adoption::default() };
     match read(client).await.context("Error")? {
-        Some(adoption) => Ok(adoption),
-        None => refuse("Error: no adoption has begun; run 'quorate adopt' on a server"),
+        Some(adoption) if adoption.is_rekeying == wanted.is_rekeying => Ok(adoption),
+        _ => {
+            let (what, command) = (wanted.noun(), command(&wanted));
+            refuse(format!("Error: no {what} has begun; run '{command}' on a server"))
+        }
     }
 }
 
-/// `adopt -finish`.
+/// `adopt -finish` and `rekey -finish`.
 pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
-    if p.is_on("abort") {
-        return p.wrong_usage("Use only one of -finish and -abort.");
-    }
-    let mut adoption = read_begun(client).await?;
+    let mut adoption = read_begun(p, client).await?;
     if adoption.phase == Phase::Clients {
         // A host may have joined a moment ago.
         sleep(Adoption::SETTLE_TIME).await;
-        adoption = read_begun(client).await?;
+        adoption = read_begun(p, client).await?;
     }
+    let what = adoption.noun();
     match adoption.phase {
         Phase::Servers => return skip_servers(p, client, &adoption).await,
-        Phase::Closing | Phase::Done => return Ok(print("The adoption waits for no host.\n")),
+        Phase::Closing | Phase::Done => {
+            return Ok(print(&format!("The {what} waits for no host.\n")));
+        }
         Phase::Clients => {}
     }
     if !adoption.missing.is_empty() {
@@ -213,12 +257,15 @@ pub(super) async fn finish(p: &Parsed, client: &Client) -> CommandResult {
     }
     if let Some(obstacle) = &adoption.obstacle {
         let obstacle = printable(obstacle, &[]);
-        print(&format!("Whatever the adoption still waits for is cut off: {obstacle}\n"));
+        print(&format!("Whatever the {what} still waits for is cut off: {obstacle}\n"));
     }
-    print(&enforcement::preview(client).await?.0);
-    confirm::loss(p, "End the adoption?")?;
+    if !adoption.is_rekeying {
+        print(&enforcement::preview(client).await?.0);
+    }
+    confirm::loss(p, &format!("End the {what}?"))?;
     client.put(&format!("{PATH}/finish"), "").await.context("Error")?;
-    Ok(print("Host policies are enforced. The leader now replaces the gossip key.\n"))
+    let secrets = last_secrets(&adoption);
+    Ok(print(&format!("Host policies are enforced. The leader now replaces {secrets}.\n")))
 }
 
 /// `adopt -finish` in the first phase. It only gives up on servers that are no members any more.
@@ -231,9 +278,9 @@ async fn skip_servers(p: &Parsed, client: &Client, adoption: &Adoption) -> Comma
     print(&format!("These servers will need an invitation from 'invite -server': {names}.\n"));
     confirm::loss(p, "Go on without them?")?;
     // In the next phase, the same request would lock out all clients.
-    if read_begun(client).await?.phase != Phase::Servers {
+    if read_begun(p, client).await?.phase != Phase::Servers {
         return Ok(print("All servers have joined meanwhile.\n"));
     }
     client.put(&format!("{PATH}/finish"), "").await.context("Error")?;
-    Ok(print("The adoption goes on without them.\n"))
+    Ok(print(&format!("The {} goes on without them.\n", adoption.noun())))
 }

@@ -42,7 +42,10 @@ use tokio::{
 use tokio_rustls::rustls::{self, AlertDescription, CertificateError};
 
 use super::addr::Endpoint;
-use crate::{config::layout::listening::LocalApi, text::printable};
+use crate::{
+    config::layout::{listening::LocalApi, read_own},
+    text::printable,
+};
 
 /// Largest accepted answer. Snapshots are not limited.
 const MAX_BODY_BYTES: usize = 1 << 30;
@@ -129,6 +132,8 @@ pub(crate) struct Client {
     follows_agent: bool,
     /// Sent with each request, with names in lower case.
     headers: Vec<(&'static str, String)>,
+    /// The file of this host that the ACL token is from, if it is from one.
+    token_file: Option<PathBuf>,
     /// For HTTPS: the certificates to trust, and the name to verify in the agent's certificate if
     /// it differs from the host name in the address.
     tls: Option<(Arc<Certificates>, Option<String>)>,
@@ -151,6 +156,7 @@ impl Client {
             route,
             follows_agent: false,
             headers,
+            token_file: None,
             tls: None,
             port_owners: None,
             is_filtered: Arc::default(),
@@ -190,6 +196,20 @@ impl Client {
         self.headers.retain(|(name, _)| *name != "x-consul-token");
         self.headers.push(("x-consul-token", token.to_owned()));
         self
+    }
+
+    /// Names the file that [`Client::with_current_token`] reads.
+    pub(crate) fn with_token_file(self, token_file: Option<PathBuf>) -> Self {
+        Self { token_file, ..self }
+    }
+
+    /// A copy with the ACL token that the host's file has now, because a rekeying replaces it. If
+    /// the file cannot be read, the copy has the token of this client.
+    pub(crate) fn with_current_token(&self) -> Self {
+        match self.token_file.as_deref().map(read_own) {
+            Some(Ok(token)) => self.clone().with_token(&token),
+            _ => self.clone(),
+        }
     }
 
     /// Adds a header to each request.

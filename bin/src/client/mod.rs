@@ -5,6 +5,7 @@
 //!
 //! - `revert` gets keys back from the journal or from snapshots.
 //! - `acl`, `hosts`, `import`, `raft`, `saved` and `why` build on other commands.
+//! - `rekeying` has the requests of `rekey`, and shows what it leaves to people.
 //! - `adoption` has the requests of `adopt`, and shows its progress.
 //! - `doctor` names faults.
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
@@ -61,6 +62,7 @@ mod monitor;
 pub(crate) mod options;
 mod raft;
 mod refusal;
+pub(crate) mod rekeying;
 mod request;
 pub(crate) mod retry;
 mod revert;
@@ -105,7 +107,9 @@ pub(crate) async fn serve(ask: Ask, p: &Parsed) -> ExitCode {
 
 async fn dispatch(ask: Ask, p: &Parsed, client: &Client) -> CommandResult {
     match ask {
+        Ask::Adopt if p.is_on("abort") => p.wrong_usage("Use only one of -finish and -abort."),
         Ask::Adopt => adoption::finish(p, client).await,
+        Ask::Rekey => rekeying::run(p, client).await,
         Ask::CatalogDatacenters => catalog::datacenters(p, client).await,
         Ask::CatalogNodes => catalog::nodes(p, client).await,
         Ask::CatalogServices => catalog::services(p, client).await,

@@ -75,6 +75,7 @@ pub(crate) fn client(
     let names_file = p.one("token-file").is_some() || var("TOKEN_FILE").is_some();
     let may_use_own = token.is_none() && !names_file && !is_tls;
     let own = if may_use_own { token_of_host(p, &endpoint, &env) } else { None };
+    let (own, own_file) = own.unzip();
     let token = token.or(own.clone());
     let basic = |login: Vec<u8>| format!("Basic {}", STANDARD.encode(login));
     let headers = [
@@ -85,7 +86,7 @@ pub(crate) fn client(
         ("x-consul-partition", option("partition", "PARTITION")),
     ];
     let headers = headers.into_iter().filter_map(|(name, value)| Some((name, value?)));
-    let client = Client::new(endpoint, headers.collect());
+    let client = Client::new(endpoint, headers.collect()).with_token_file(own_file);
     let client = if follows_agent { client.following_agent() } else { client };
     let client = if own.is_some() { client.with_port_owners(Arc::default()) } else { client };
     // An agent's Unix socket never has TLS.
@@ -111,13 +112,13 @@ pub(crate) fn client(
     Ok(client.with_tls(certificates, option("tls-server-name", "TLS_SERVER_NAME")))
 }
 
-/// The token that `init` or `join` has saved on this host, if this user can read it. It is sent
-/// only to the local agent.
+/// The token that `init` or `join` has saved on this host, and its file, if this user can read it.
+/// It is sent only to the local agent.
 fn token_of_host(
     p: &Parsed,
     endpoint: &Endpoint,
     env: &impl Fn(&str) -> Option<String>,
-) -> Option<String> {
+) -> Option<(String, PathBuf)> {
     let Endpoint::Tcp { host, port } = endpoint else { return None };
     let is_local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let dirs = match env(layout::DIR_VARIABLE).filter(|dir| !dir.is_empty()) {
@@ -141,7 +142,8 @@ fn token_of_host(
                 output::fail(&format!("Warning: the proxy has no token: cannot read {path}: {e}"));
             }
         };
-        layout::read_own(&path).inspect_err(warn).ok()
+        let token = layout::read_own(&path).inspect_err(warn).ok()?;
+        Some((token, path))
     };
     files.iter().find_map(read)
 }

@@ -325,7 +325,7 @@ async fn upload(p: &Parsed, client: &Client, file: Upload) -> CommandResult<()> 
     let sent = client.upload(&path, file, TIMEOUT).await;
     let notes = sent.context("Error restoring snapshot")?;
     let notes = String::from_utf8_lossy(&notes);
-    if notes.starts_with(archive::UNRELATED) {
+    if notes.starts_with(archive::UNRELATED) || notes.starts_with(archive::BEFORE_REKEYING) {
         output::note(&notes);
     } else {
         output::note(differences(notes.lines()).trim_start());

@@ -10,7 +10,7 @@ use net_tokio::{
         Proxy,
         changes::{HEARTBEAT, Line, apply},
         destinations::Subscribe,
-        plan::Count,
+        plan::{Count, Problem},
     },
 };
 use serde::de::DeserializeOwned;
@@ -33,6 +33,10 @@ const DESTINATIONS_PER_INTERVAL: usize = 100;
 /// A proxy has one stream for each upstream service, and all of them fail together when the agent
 /// is down. For these streams, `many` has the proxy, which rate-limits the warnings, and the number
 /// of streams, by which the reconnects are slowed down.
+///
+/// Each stream begins with the token that the host has at that time. A reload cannot replace the
+/// token of the process that carries the open connections, which would end them all once a rekeying
+/// has revoked that token.
 pub(super) async fn follow<T: DeserializeOwned>(
     client: &Client,
     method: &Method,
@@ -62,6 +66,11 @@ pub(super) async fn follow<T: DeserializeOwned>(
         }
     };
     loop {
+        let client = client.with_current_token();
+        let has_former_token = |why: &str| {
+            Problem::decode(why) == Problem::UnknownToken
+                && client.with_current_token().token() != client.token()
+        };
         let mut state = Value::Null;
         let mut line = Vec::new();
         let read = |part: &[u8]| {
@@ -75,6 +84,9 @@ pub(super) async fn follow<T: DeserializeOwned>(
                     Ok(Line::Changes(changes)) => {
                         apply(&mut state, changes);
                         take(T::deserialize(&state).map_err(|e| e.to_string()));
+                    }
+                    Ok(Line::Problem(why)) if has_former_token(&why) => {
+                        return ControlFlow::Break(());
                     }
                     Ok(Line::Problem(why)) => take(Err(why)),
                     Err(_) => {}
@@ -92,6 +104,7 @@ pub(super) async fn follow<T: DeserializeOwned>(
 
 /// Sends the proxy's incidents and counts to the agent. Undelivered counts stay in `waiting`.
 pub(super) async fn report(client: &Client, proxy: &Proxy, waiting: &mut Vec<Count>) {
+    let client = client.with_current_token();
     let incidents = proxy.incidents();
     if !incidents.is_empty() {
         let body = serde_json::to_vec(&incidents).unwrap_or_default().into();
@@ -165,6 +178,36 @@ mod tests {
             let answer = "HTTP/1.1 200 OK\r\n\r\n{\"Changes\":1}\n\n{\"Changes\":2}\n";
             stream.write_all(answer.as_bytes()).await.unwrap();
             assert_eq!([states.recv().await, states.recv().await], [Some(Some(1)), Some(Some(2))]);
+        };
+        let following = follow(&client, &Method::GET, "/", "the setup", None, each);
+        tokio::select! { () = following => {} () = agent => {} }
+    }
+
+    #[tokio::test]
+    async fn a_refused_token_is_no_problem_if_the_host_has_a_new_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let [path, file] = ["agent", "host-token"].map(|name| dir.path().join(name));
+        let listener = UnixListener::bind(&path).unwrap();
+        quorate_host::fs::write(&file, "former\n").unwrap();
+        let client = Client::new(Endpoint::Unix(path), Vec::new());
+        let client = client.with_token_file(Some(file.clone()));
+        let (sender, mut problems) = mpsc::unbounded_channel();
+        let each = |state: Result<u8, &str>| sender.send(state.is_err()).unwrap();
+        let refusal = Line::Problem(store::manage::UNKNOWN_TOKEN.into());
+        let refusal = format!("HTTP/1.1 200 OK\r\n\r\n{}\n", serde_json::json!(refusal));
+        let agent = async {
+            for token in ["former", "new"] {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut head = String::new();
+                while !head.ends_with("\r\n\r\n") {
+                    head.push(stream.read_u8().await.unwrap().into());
+                }
+                assert!(head.contains(&format!(": {token}\r\n")), "{head}");
+                assert!(problems.is_empty());
+                quorate_host::fs::write(&file, "new\n").unwrap();
+                stream.write_all(refusal.as_bytes()).await.unwrap();
+            }
+            assert_eq!(problems.recv().await, Some(true), "the present token is refused, too");
         };
         let following = follow(&client, &Method::GET, "/", "the setup", None, each);
         tokio::select! { () = following => {} () = agent => {} }

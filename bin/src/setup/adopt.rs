@@ -39,7 +39,10 @@ use crate::{
     output::print,
 };
 
-fn refuse<T>(why: impl Into<String>) -> Result<T> {
+const HAS_INVITATIONS: &str =
+    "this cluster has invitations already; create one with 'quorate invite'";
+
+pub(super) fn refuse<T>(why: impl Into<String>) -> Result<T> {
     Err(SetupError::Invalid(why.into()))
 }
 
@@ -50,9 +53,12 @@ pub(super) async fn run(p: &Parsed) -> Result {
         site.follow_agent(p);
         adopted::check_free(&site)?;
     } else if !site.is_adopted() {
-        return refuse("this cluster has invitations already; create one with 'quorate invite'");
+        return refuse(HAS_INVITATIONS);
     }
     let cluster = Survey::take(&client).await?;
+    if cluster.adoption.as_ref().is_some_and(|adoption| adoption.is_rekeying) {
+        return refuse(HAS_INVITATIONS);
+    }
     check_agent(&site, &cluster)?;
     if p.is_on("abort") {
         return abort(&site, &cluster, &client).await;
@@ -79,6 +85,12 @@ pub(super) async fn run(p: &Parsed) -> Result {
     };
     let _ = fs::remove_guarded(&site.dir.join(NEW_CA));
     adopted::restart_agent(&site).await?;
+    invite_servers(&cluster, &ca, false);
+    Ok(())
+}
+
+/// Prints the command for the other servers, and what comes after it.
+pub(super) fn invite_servers(cluster: &Survey, ca: &Authority, is_rekeying: bool) {
     let others = cluster.other_servers();
     if !others.is_empty() {
         let mut servers = cluster.servers();
@@ -86,6 +98,7 @@ pub(super) async fn run(p: &Parsed) -> Result {
         let secret = AdoptionSecrets::new(&ca.to_pem()).invitation();
         let mut invitation = Invitation::new(true, servers, ca.certificate(), secret);
         invitation.adopts = Adopts::FirstServers;
+        invitation.is_rekeyed = is_rekeying;
         print(&format!(
             "Run this on {others}, one after the other. Keep it secret:\n\n  \
              sudo quorate join {}\n\n",
@@ -95,11 +108,10 @@ pub(super) async fn run(p: &Parsed) -> Result {
     print(
         "When 'quorate hosts' shows phase 2, invite the clients with 'quorate invite -uses=N'.\n",
     );
-    Ok(())
 }
 
 /// Fails unless the agent that has answered is the server with this host's data directory.
-fn check_agent(site: &Site, cluster: &Survey) -> Result {
+pub(super) fn check_agent(site: &Site, cluster: &Survey) -> Result {
     let dir = site.data_dir();
     if !cluster.is_server {
         return refuse("this agent is no server; run this command on one");
@@ -126,7 +138,7 @@ fn own_ca(site: &Site) -> Option<Authority> {
     Authority::from_pem(&configured.or_else(|| layout::read_own(&site.dir.join(NEW_CA)).ok())?)
 }
 
-fn is_begun_with(cluster: &Survey, ca: &Authority) -> bool {
+pub(super) fn is_begun_with(cluster: &Survey, ca: &Authority) -> bool {
     let fingerprint = AdoptionSecrets::new(&ca.to_pem()).fingerprint();
     cluster.adoption.as_ref().is_some_and(|adoption| adoption.ca == fingerprint)
 }

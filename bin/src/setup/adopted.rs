@@ -10,7 +10,7 @@ use net_tokio::{
     certificates::tls::ISSUED,
     enrollment::{
         Admission, Adopts, Anchor, Contact, EnrollError, Installation, Invitation,
-        former_files::{REQUEST, Request},
+        former_files::{self, REQUEST, Request},
         saved_name,
     },
 };
@@ -61,7 +61,7 @@ pub(super) struct Membership<'a> {
 }
 
 fn has_request(site: &Site) -> bool {
-    fs::exists(site.data_dir().join(REQUEST))
+    former_files::has_request(site.data_dir())
 }
 
 /// Whether `join` adopts this host, or has to finish doing so.
@@ -69,7 +69,7 @@ pub(super) fn applies(p: &Parsed, site: &Site, invitation: &Invitation) -> bool 
     if invitation.adopts == Adopts::FirstServers {
         return true;
     } else if site.is_enrolled() {
-        return site.is_adopted() && has_request(site);
+        return site.is_adopted() && fs::exists(site.data_dir().join(REQUEST));
     }
     // A host that has only lost the settings of an ordinary `join` gets those again.
     let has_lost_settings = saved_name(site.data_dir()).is_some()
@@ -118,15 +118,23 @@ pub(super) async fn join(p: &Parsed, mut site: Site, invitation: &Invitation) ->
         let has_credential = || saved_name(site.data_dir()).is_some();
         wait(has_credential, "the agent has got no credential from the servers").await?;
     }
+    report_joined(is_first_server);
+    Ok(())
+}
+
+pub(super) fn report_joined(is_first_server: bool) {
     print(&format!(
         "This host has joined. 'quorate hosts' on a server shows {}.\n",
         if is_first_server { "when the clients can follow" } else { "the state of all hosts" }
     ));
-    Ok(())
 }
 
 /// What the servers need to recognize this host's agent.
-fn installation(site: &Site, contact: &Contact, is_server: bool) -> Result<Installation> {
+pub(super) fn installation(
+    site: &Site,
+    contact: &Contact,
+    is_server: bool,
+) -> Result<Installation> {
     let state = peek_state(site.data_dir());
     let cluster = match state.as_ref().map(|state| &state.bootstrap.stage) {
         Some(Stage::Final { attempt, .. }) if is_server => Some(attempt.cluster),

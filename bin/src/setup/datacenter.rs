@@ -6,10 +6,13 @@
 
 use net_tokio::{
     certificates::tls::{Authority, read_authority},
-    enrollment::{Contact, EnrollError, Invitation, NEW_LINK},
+    enrollment::{Contact, EnrollError, Invitation, NEW_LINK, former_files::saved_reach},
+    rpc::keys::FormerReach,
 };
 use quorate_host::{fs, process};
-use store::manage::ops::{CREATED_SEPARATELY, Federation, Link, Overview, SiteRequest};
+use store::manage::ops::{
+    CREATED_SEPARATELY, Federation, Link, Overview, SiteRequest, still_exposed,
+};
 
 use super::{
     adopted,
@@ -148,9 +151,19 @@ async fn link_again(
     let cas = layout::read_own(&path).map_err(file_error(&path))? + "\n";
     let mut request =
         SiteRequest { name: name.into(), cas, is_running: true, ..Default::default() };
+    // The leader here corrects that with its next request.
+    request.awaits_hosts = true;
     let client = options::client(p, process::variable).or_else(|e| refuse(e.to_string()))?;
     // A command that only finishes an earlier one needs no running agent.
     let own = overview(&client).await;
+    let data = site.data_dir();
+    let primary = &contact.info.datacenter;
+    let known = own.as_ref().ok().and_then(|own| own.datacenters.get(&primary.to_lowercase()));
+    if saved_reach(data).map_err(file_error(data))? == FormerReach::Servers {
+        return refuse("repeat this when 'quorate hosts' shows phase 2");
+    } else if known.is_some_and(|site| site.exposed && site.shares_ca(&contact.info.cas)) {
+        return refuse(still_exposed(primary));
+    }
     if own.as_ref().is_ok_and(|own| own.lacks_link) {
         print(&format!(
             "Warning: the link replaces the global tokens, policies and intentions that were \

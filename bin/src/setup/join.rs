@@ -31,7 +31,7 @@ use super::{
     adopted::{self, report_list},
     datacenter,
     error::{Result, SetupError},
-    lost_settings, machine, reset,
+    lost_settings, machine, rekeyed, reset,
     service::{Rewritten, Service, check_agent_stopped, stop_former_proxy},
     site::{Site, file_error},
     template::{self, HostSettings},
@@ -161,7 +161,9 @@ fn plan_new_host(site: &mut Site, contact: &Contact) -> Result<AgentConfig> {
 
 async fn set_up(p: &Parsed, invitation: &Invitation) -> Result {
     let mut site = Site::open(p)?;
-    if adopted::applies(p, &site, invitation) {
+    if let Some(contact) = rekeyed::needed_at(&site, invitation).await? {
+        return rekeyed::join(site, invitation, &contact).await;
+    } else if adopted::applies(p, &site, invitation) {
         return adopted::join(p, site, invitation).await;
     }
     let role = if invitation.is_server { "server" } else { "client" };

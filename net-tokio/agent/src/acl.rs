@@ -8,6 +8,7 @@ mod config;
 mod connections;
 mod deletions;
 mod file;
+mod former;
 mod label;
 mod primary;
 #[cfg(test)]
@@ -59,6 +60,8 @@ use deletions::Deletions;
 use traffic::Traffic;
 
 pub use config::{AccessConfig, AgentTokens};
+#[doc(hidden)]
+pub use former::FormerTokens;
 
 /// Time that a request waits for the first copy of the ACLs, or for a new token to be replicated.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -138,6 +141,7 @@ pub struct AclResolver {
     chosen: Mutex<BTreeMap<String, (String, Instant)>>,
     /// The permissions of the hosts of other datacenters whose requests are being answered.
     guests: Mutex<BTreeMap<String, Who>>,
+    stand_ins: former::StandIns,
     /// The durations of [`Self::who`] while ACLs are on.
     pub(crate) resolutions: Samples,
 }
@@ -191,6 +195,7 @@ impl AclResolver {
             used: Mutex::default(),
             chosen: Mutex::default(),
             guests: Mutex::default(),
+            stand_ins: former::StandIns::default(),
             resolutions: Samples::default(),
         }
     }
@@ -402,7 +407,8 @@ impl AclResolver {
     pub(crate) fn dns_caller(&self) -> Caller {
         let tokens = self.tokens();
         let secret = tokens.dns.as_ref().or(tokens.default.as_ref());
-        secret.map_or(Caller::Anybody, |secret| Caller::new(secret))
+        let Some(secret) = secret else { return Caller::Anybody };
+        self.former_caller(secret).unwrap_or_else(|| Caller::new(secret))
     }
 
     /// Whether DNS has a token of its own, and so does not use the default token.
@@ -430,7 +436,7 @@ impl AclResolver {
     pub fn caller(&self, caller: &Caller) -> Caller {
         match (caller, &self.tokens().default) {
             (Caller::Anybody, Some(secret)) => Caller::new(secret),
-            _ => caller.clone(),
+            _ => self.former_caller(caller.secret()).unwrap_or_else(|| caller.clone()),
         }
     }
 

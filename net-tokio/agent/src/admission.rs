@@ -352,12 +352,35 @@ impl HostAdmission {
         Grant { keys: self.keys.in_base64(), servers: servers.take(16).collect(), ca }
     }
 
+    /// Confirms a client that has not joined a rekeying, and may have missed its beginning or a
+    /// rotation of the gossip key. It gets nothing from the new CA.
+    async fn confirm_exposed(&self, request: EnrollRequest, from: SocketAddr) -> EnrollResponse {
+        let refusal = || {
+            let why = "the cluster replaces its secrets; run 'quorate join' with a new invitation";
+            EnrollResponse::Failed(503, why.into())
+        };
+        let EnrollRequest::Enroll(mut candidate) = request else { return refusal() };
+        if candidate.host.management.is_some() || candidate.installation.is_some() {
+            return refusal();
+        }
+        candidate.host.invitation = None;
+        match self.admit(*candidate, from).await {
+            EnrollResponse::Granted(given) => {
+                EnrollResponse::Granted(Admission { issues: false, anchor: None, ..given })
+            }
+            refused => refused,
+        }
+    }
+
+    /// Answers one request. `is_former`: it has come under the CA that a rekeying replaces.
     pub(crate) async fn serve_enrollment(
         &self,
         stream: &mut dyn Duplex,
         from: SocketAddr,
+        is_former: bool,
     ) -> io::Result<()> {
         let response = match timeout(MESSAGE_TIMEOUT, receive(stream)).await?? {
+            request if is_former => Box::pin(self.confirm_exposed(request, from)).await,
             EnrollRequest::Info => match self.cluster_info().await {
                 Some(info) => EnrollResponse::Info(Introduction { info, revokes: self.revokes() }),
                 None => EnrollResponse::Failed(500, "its CA is not valid; see its log".into()),

@@ -1,6 +1,7 @@
 //! Enrollment: a host redeems an invitation for the gossip key and an ACL token of its own.
 //!
 //! - `adoption` takes the servers of a running cluster through the phases of its adoption.
+//! - `rekeying` has what a rekeying adds to them.
 //! - `datacenter` keeps the servers of a secure datacenter in their federation.
 //! - `former_files` has what the data directory says about an adoption.
 //! - `credential` has the keys with which a host signs and checks gossip.
@@ -29,6 +30,7 @@ mod founding;
 mod grants;
 mod members;
 mod refusals;
+mod rekeying;
 mod renewal;
 mod saved_servers;
 mod services;
@@ -47,7 +49,7 @@ use quorate_catalog::{
     lead,
     view::View,
 };
-use quorate_certificates::tls::Certificates;
+use quorate_certificates::tls::{Certificates, UNKNOWN_CA};
 use quorate_core::{Counter, Durable, Node, Role, wire::Key};
 use quorate_host::{clock::now_ms, random};
 use store::{
@@ -71,18 +73,20 @@ pub use crate::{
     rpc::enroll::{Admission, Anchor, ClusterInfo, FormerName, Grant, Installation},
 };
 #[doc(hidden)]
-pub use adoption::{awaits_clients, follow_adoption, is_pending_token};
+pub use adoption::{awaits_clients, follow_adoption, has_pending_tokens, is_pending_token};
 pub use client::{Contact, EnrollError, Rejection};
 #[doc(hidden)]
 pub use credential::{HostKeys, saved_name};
 #[doc(hidden)]
-pub use datacenter::{NEW_LINK, follow_federation};
+pub use datacenter::{NEW_LINK, follow_federation, until_linked};
 #[doc(hidden)]
 pub use flaws::{Flaw, announcer, find_flaws};
 #[doc(hidden)]
 pub use founding::{ENFORCE_HOSTS, FIRST_CA, enforce_from_start};
 #[doc(hidden)]
 pub use grants::{GrantRoom, request_grants, reserve_grants};
+#[doc(hidden)]
+pub use rekeying::precedes_end_of_rekeying;
 #[doc(hidden)]
 pub use saved_servers::remember_servers;
 #[doc(hidden)]
@@ -145,11 +149,15 @@ pub fn start(handle: &AgentHandle, config: &EnrollmentConfig, access: &AccessCon
     handle.own_host().token.get_or_init(|| host.token.clone());
     let mut tasks = vec![Task::start(report_alias(handle.clone(), host.token.clone()))];
     tasks.push(Task::start(keyring::follow_enforcement(handle.clone())));
+    if handle.access().former_host_token().is_some() {
+        tasks.push(Task::start(rekeying::await_new_tokens(handle.clone(), host.token.clone())));
+    }
     if handle.info.role.is_server() {
         tasks.push(Task::start(Arc::clone(handle.admission()).reap_hosts()));
         tasks.push(Task::start(members::prune_removed(handle.clone())));
         tasks.push(Task::start(eviction::finish_pending(handle.clone())));
         tasks.push(Task::start(keyring::follow_lan_keys(handle.clone())));
+        tasks.push(Task::start(rekeying::report_exposed_tokens(handle.clone())));
         let own = |secret| Task::start(enroll_self(handle.clone(), host.clone(), secret));
         tasks.extend(access.management.clone().map(own));
         let report = report_server(handle.clone(), host.token.clone(), access.management.clone());
@@ -337,14 +345,7 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
         let servers = servers_to_ask(&handle, &configured);
         cluster = if hears_server(&view) { lead::cluster(&view) } else { None };
         drop(view);
-        let candidate = Candidate {
-            host: host.clone(),
-            installation: None,
-            cluster,
-            agent,
-            signs: true,
-            federates: true,
-        };
+        let candidate = Candidate { cluster, agent, ..Candidate::new(host.clone()) };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         let refusal = match answer {
             Err(Rejection::Removed(_)) => Standing::Removed,
@@ -379,6 +380,14 @@ async fn stay_enrolled(handle: AgentHandle, host: HostRequest, configured: Vec<S
             {
                 polls_left = 1;
                 explained = 0;
+            }
+            Err(EnrollError::Handshake(_, why)) if why.contains(UNKNOWN_CA) => {
+                if reported.replace(why.clone()).as_ref() != Some(&why) {
+                    tracing::warn!(
+                        "the servers have a CA that this host does not know; after 'quorate \
+                         rekey', run 'quorate join' here with a new invitation"
+                    );
+                }
             }
             Err(e) => tracing::debug!(error = %e, "enrollment not confirmed: {e}"),
         }

@@ -28,7 +28,7 @@ use store::{
     },
     manage::{
         Manage, Managed,
-        ops::{Operation, ReadRotation, Refusal},
+        ops::{Operation, ReadOwnToken, Refusal},
     },
     server::{Call, Request, Response},
     state::{Command, Outcome, Query, SessionId},
@@ -147,8 +147,9 @@ impl LeaderClient {
         caller: &Caller,
         asked: Asked,
     ) -> Result<Option<Replied>, StoreError> {
-        // The read waits for an election, and its error says why there is no leader.
-        let _ = self.run(caller, ReadRotation {}).await?;
+        // The read waits for an election, and its error says why there is no leader. It must need
+        // no permission, or `acl suggest` would propose that permission.
+        let _ = self.run(caller, ReadOwnToken {}).await?;
         let datacenter = self.view.load().label.to_string();
         let unreached = StoreError::NoServer(datacenter.clone());
         let Some(leader) = self.known_leader() else { return Err(unreached) };

@@ -131,7 +131,11 @@ impl OwnHost {
     /// Whether the caller uses a host token (issued when a host joins by invitation) that is not
     /// this host's own.
     pub(crate) fn is_other_host(&self, who: &Who, caller: &Caller) -> bool {
-        who.is_host() && self.tag.get() != Some(&host_tag(caller.secret()))
+        if !who.is_host() {
+            return false;
+        }
+        let tag = Some(host_tag(caller.secret()));
+        tag != self.tag.get().copied() && tag != self.access.former_host_token().map(host_tag)
     }
 
     /// Refuses certificates to the token of another enrolled host, because certificates from this

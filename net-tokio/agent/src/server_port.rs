@@ -239,12 +239,13 @@ struct Secured {
 }
 
 /// Accepts TLS where it is configured. If the peer is a host that wants to join by invitation,
-/// serves that request here and returns `None`.
+/// serves that request here and returns `None`. `is_former` chooses the former TLS settings.
 async fn secure(
     port: &ServerPort,
     keys: &Keys,
     stream: TcpStream,
     from: SocketAddr,
+    is_former: bool,
 ) -> io::Result<Option<Secured>> {
     let role_in = |tls: &ServerTls, peer: &PeerCertificate| {
         let name = tls.server_name(port.node.info.label.as_str());
@@ -277,7 +278,8 @@ async fn secure(
     }
     let mut stream = BufReader::new(stream);
     if timeout(link::HANDSHAKE_TIMEOUT, stream.fill_buf()).await??.first() == Some(&FIRST_BYTE) {
-        return Box::pin(port.admission.serve_enrollment(&mut stream, from)).await.map(|()| None);
+        let served = port.admission.serve_enrollment(&mut stream, from, is_former);
+        return Box::pin(served).await.map(|()| None);
     }
     let connection = Connection::Tls(Box::new(stream));
     Ok(Some(Secured {
@@ -327,7 +329,8 @@ async fn begin(
     let others = port.federation.datacenters().map(|all| (all.node().view(), all.keys().get()));
     let socket = stream.options()?;
     let certificates = if former.is_some() { &port.keys().former() } else { port.keys() };
-    let Some(secured) = secure(port, certificates, stream, from).await? else { return Ok(None) };
+    let secured = secure(port, certificates, stream, from, former.is_some()).await?;
+    let Some(secured) = secured else { return Ok(None) };
     let Secured { connection, purpose, mut certified, certificate } = secured;
     let own = &port.node.info.label;
     let mut pools = vec![PoolCredentials { label: own, keys: keys.as_ref() }];
@@ -341,7 +344,8 @@ async fn begin(
         async move {
             // A server that is a phase behind tries its new certificate after this refusal.
             let is_server = |id| port.node.view().servers().any(|m| m.record.id == id);
-            if is_only_for_clients && named.is_some_and(is_server) {
+            let is_unlinked = label != own && port.keys().exposed().is_some();
+            if is_only_for_clients && (named.is_some_and(is_server) || is_unlinked) {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
             admit(port, from, label == own, named).await
@@ -377,7 +381,9 @@ async fn begin(
 /// narrows, so that it is judged anew.
 async fn serve(port: &Arc<ServerPort>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
     let reach = port.keys().former_reach();
-    let is_former = reach != FormerReach::Nobody && !is_from_enrolled_host(&stream).await?;
+    let exposed = port.keys().exposed().map(Arc::as_ref);
+    let is_former =
+        reach != FormerReach::Nobody && !is_from_enrolled_host(&stream, exposed).await?;
     tokio::select! {
         biased;
         () = port.keys().former_narrowed(reach), if is_former => Ok(()),

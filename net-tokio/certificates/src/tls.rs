@@ -84,6 +84,8 @@ const FIRST_BYTE: u8 = 0x16;
 /// The ALPN name by which an enrolled host asks for the cluster's agent CA. Only a server in an
 /// adoption, which also has former certificates, looks at it.
 const ENROLLED: &[u8] = b"quorate-enrolled";
+/// Number of CAs that an enrolled host names beside that, by [`alpn_name`].
+const MAX_NAMED_CAS: usize = 128;
 /// Maximum size of the first TLS message that [`is_from_enrolled_host`] reads.
 const MAX_HELLO_BYTES: usize = 8192;
 /// Time between two looks at a first TLS message that is incomplete.
@@ -528,7 +530,8 @@ impl Certificates {
             false => loaded.client.as_deref().cloned(),
         };
         let client = client.map(|mut client| {
-            client.alpn_protocols = vec![ENROLLED.to_vec()];
+            let cas = loaded.files.cas.iter().take(MAX_NAMED_CAS).map(alpn_name);
+            client.alpn_protocols = [ENROLLED.to_vec()].into_iter().chain(cas).collect();
             Arc::new(client)
         });
         self.begin(client, stream, name).await
@@ -567,10 +570,25 @@ impl PeerCertificate {
     }
 }
 
-/// Whether the peer has connected with [`Certificates::connect_enrolled`]. That proves nothing, and
-/// only chooses the certificates for the handshake. Consumes no byte.
+/// The ALPN name by which a host says that it trusts a CA.
+fn alpn_name(ca: &CertificateDer<'_>) -> Vec<u8> {
+    // A certificate ends with its signature.
+    [b"quorate-ca-", &ca[ca.len().saturating_sub(8)..]].concat()
+}
+
+/// Whether the peer has connected with [`Certificates::connect_enrolled`], and trusts none of the
+/// cluster's CAs in `replaced`. That proves nothing, and only chooses the certificates for the
+/// handshake. Consumes no byte.
 #[doc(hidden)]
-pub async fn is_from_enrolled_host(stream: &TcpStream) -> io::Result<bool> {
+pub async fn is_from_enrolled_host(
+    stream: &TcpStream,
+    replaced: Option<&Certificates>,
+) -> io::Result<bool> {
+    let mut unwanted = Vec::new();
+    if let Some(files) = replaced.map(|all| all.loaded.load_full()).as_ref().map(|all| &all.files) {
+        unwanted.extend(files.cas.iter().map(alpn_name));
+        unwanted.drain(files.federated_cas.clone());
+    }
     let mut bytes = vec![0; MAX_HELLO_BYTES];
     let look = async {
         loop {
@@ -585,8 +603,10 @@ pub async fn is_from_enrolled_host(stream: &TcpStream) -> io::Result<bool> {
             }
             match acceptor.accept() {
                 Ok(Some(accepted)) => {
-                    let offered = accepted.client_hello().alpn();
-                    return Ok(offered.is_some_and(|mut all| all.any(|name| name == ENROLLED)));
+                    let offered =
+                        Vec::from_iter(accepted.client_hello().alpn().into_iter().flatten());
+                    let is_outdated = unwanted.iter().any(|name| offered.contains(&&name[..]));
+                    return Ok(offered.contains(&ENROLLED) && !is_outdated);
                 }
                 Ok(None) if length < MAX_HELLO_BYTES => sleep(HELLO_POLL_INTERVAL).await,
                 _ => return Ok(false),

@@ -1,9 +1,14 @@
 //! Loads this agent's TLS certificates and assigns them to its ports. Also starts the renewal of
 //! the certificate that the cluster has issued.
 
-use std::{net::IpAddr, path::PathBuf, sync::Arc};
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use quorate_agent::{
+    enrollment::former_files::FORMER,
     handle::AgentHandle,
     rpc::keys::{FormerReach, Keys, ServerTls},
     services::CheckTls,
@@ -13,7 +18,7 @@ use quorate_catalog::view::{AgentInfo, View};
 use quorate_certificates::{
     issuer::Issuer,
     renewal::{AutoEncrypt, Renewal},
-    tls::{Certificates, TlsSettings},
+    tls::{Certificates, ISSUED, TlsSettings},
 };
 use quorate_core::NodeId;
 
@@ -61,6 +66,8 @@ pub(super) struct Tls {
     pub(super) servers: Option<Arc<Certificates>>,
     /// On an adopted host: the server port as the operator has configured it.
     former: Option<Box<Self>>,
+    /// During a rekeying: the server port with the CA that has leaked.
+    exposed: Option<Box<Self>>,
 }
 
 impl Tls {
@@ -80,7 +87,7 @@ impl Tls {
         let https = read(&config.https, has_https)?;
         let servers = read(&config.servers, true)?;
         let grpc = read(&config.grpc, has_grpc)?;
-        Ok(Self { config, https, grpc, servers, former: None })
+        Ok(Self { config, https, grpc, servers, former: None, exposed: None })
     }
 
     /// Adds the settings from before an adoption. Once nobody may connect with them, the operator
@@ -95,6 +102,14 @@ impl Tls {
             former => former?,
         };
         Ok(Self { former: former.map(Box::new), ..self })
+    }
+
+    /// Adds the certificates that a rekeying has moved aside in the data directory `dir`.
+    pub(super) fn with_exposed(self, dir: &Path) -> Result<Self, StartError> {
+        let mut config = self.config.clone();
+        config.servers.ca_file = None;
+        config.servers.issued = Some(dir.join(FORMER).join(ISSUED));
+        Ok(Self { exposed: Some(Box::new(Self::new(config, false, false)?)), ..self })
     }
 
     /// The certificates that `enable_agent_tls_for_checks` means. Services that know the operator's
@@ -126,7 +141,10 @@ impl Tls {
 
     /// What protects the connections to the server port, so far without gossip keys.
     pub(super) fn keys(&self, info: &AgentInfo, is_enrolled: bool, reach: FormerReach) -> Keys {
-        let former = self.former.as_ref().and_then(|former| former.for_servers(info, false));
+        let former = match &self.exposed {
+            Some(exposed) => exposed.for_servers(info, true),
+            None => self.former.as_ref().and_then(|former| former.for_servers(info, false)),
+        };
         Keys::new(self.for_servers(info, is_enrolled)).with_former(former, reach)
     }
 
@@ -151,8 +169,10 @@ impl Tls {
     ) -> Vec<Task> {
         let mut tasks: Vec<_> =
             self.all().into_iter().map(|tls| Task::start(tls.follow())).collect();
-        if let Some(former) = self.former {
+        for former in self.former.iter().chain(&self.exposed) {
             tasks.extend(former.servers.clone().map(|tls| follow_former(tls, handle)));
+        }
+        if let Some(former) = self.exposed.or(self.former) {
             tasks.extend(former.renew_as_before(handle, host.clone()));
         }
         if let Some(auto) = self.config.auto_encrypt

@@ -116,7 +116,7 @@ impl fmt::Display for Event {
 pub struct Failure {
     /// The name of the broken invariant: one of [`INVARIANTS`], `exit`, `operator`, `panic`, or an
     /// invariant that only scenarios with the feature `doctor`, `operator`, `journal`, `adopt`,
-    /// `datacenters` or `drills` check.
+    /// `rekeying`, `datacenters` or `drills` check.
     pub invariant: &'static str,
     /// Describes the wrong behavior that was observed.
     pub message: String,
@@ -181,7 +181,7 @@ pub(crate) struct Checks {
     /// The log lines, each after the name of its process. `None` until a drill (a scripted test of
     /// one situation) begins to collect them.
     pub(crate) logs: Option<Vec<(String, String)>>,
-    /// The agents that have announced in this tick that they restart for an adoption.
+    /// The agents that have announced in this tick that they restart within their process.
     pub(crate) restarts: Vec<String>,
     pub(crate) conditions: Conditions,
     /// The faults that `aim` steps, which hit the current Raft leader, have injected. They are
@@ -276,7 +276,7 @@ impl Checks {
         if line.contains("store leader elected") && !self.conditions.remark().is_empty() {
             self.transferred_at = self.now();
         }
-        if line.starts_with("[INFO] adoption: the agent restarts") {
+        if line.starts_with("[INFO]") && line.contains(": the agent restarts with its") {
             self.restarts.push(source.into());
         }
         if self.expects_stable_leader {

@@ -46,6 +46,22 @@ impl Response {
     }
 }
 
+/// Whether a request needs a permission that no ordinary token has.
+fn is_privileged(line: &str) -> bool {
+    line.contains(" /v1/acl/")
+        || line.ends_with("/invitation")
+        || line.ends_with("/transfer-leader")
+}
+
+/// The token that goes with a request such as `GET /v1/kv/a`, if its client has `token`.
+pub(crate) fn token_for(stack: &Stack, line: &str, token: &str) -> String {
+    match &lock(&stack.network).stand_ins {
+        Some(tokens) if token == MANAGEMENT && is_privileged(line) => tokens.operator.clone(),
+        Some(tokens) if token == MANAGEMENT => tokens.application.into(),
+        _ => token.into(),
+    }
+}
+
 /// The HTTP and DNS client of one host. Its errors are strings, which go into failure messages.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
@@ -72,11 +88,17 @@ impl Client {
     ) -> Result<hyper::Response<Incoming>, String> {
         let (method, path) = line.split_once(' ').expect("a method and a path");
         let request = Request::builder().method(method).uri(path).header("host", "localhost");
+        let token = token_for(&self.stack, line, token);
         let request = request.header("x-consul-token", token).body(Full::new(body));
         let stream = TokioIo::new(self.connect(self.port).await?);
         let (mut sender, connection) = http1::handshake(stream).await.map_err(|e| e.to_string())?;
         tokio::spawn(connection);
         sender.send_request(request.expect("a valid request")).await.map_err(|e| e.to_string())
+    }
+
+    /// Whether a rekeying may have deleted the operator's token that goes with this request.
+    pub(crate) fn may_be_outdated(&self, line: &str) -> bool {
+        is_privileged(line) && lock(&self.stack.network).stand_ins.is_some()
     }
 
     /// Sends a request whose response does not end. Dropping the result closes the connection.
@@ -116,7 +138,7 @@ impl Client {
             let body = body.collect().await.map_err(|e| e.to_string())?.to_bytes();
             if head.status == 200 {
                 lock(&self.stack.network).acknowledged(line);
-            } else if head.status == 403 && token == MANAGEMENT {
+            } else if head.status == 403 && token == MANAGEMENT && !self.may_be_outdated(line) {
                 let denial = format!("{line}: {}", String::from_utf8_lossy(&body));
                 lock(&self.stack.network).denied.push((self.stack.host, denial));
             }

@@ -63,9 +63,10 @@ fn has_administrators(scenario: &Scenario) -> bool {
     !scenario.has("doctor") && !scenario.has("consul") && !scenario.has_step(Kind::Maintain)
 }
 
-/// Whether the ACL workload runs, which generates tokens and checks what they may do.
+/// Whether the ACL workload runs, which generates tokens and checks what they may do. Its model
+/// does not know that a rekeying deletes tokens.
 pub(crate) fn has_acl_clients(scenario: &Scenario) -> bool {
-    scenario.has("acl") && has_administrators(scenario)
+    scenario.has("acl") && has_administrators(scenario) && !scenario.has("rekeying")
 }
 
 /// Whether each agent registers a host proxy, one mesh proxy for all services of its host. With it,

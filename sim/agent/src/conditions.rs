@@ -47,6 +47,9 @@ pub(crate) struct HostState {
     pub(crate) is_full: bool,
     /// Whether the host's clock is so wrong that it rejects valid certificates.
     pub(crate) has_wrong_clock: bool,
+    /// Whether the agent has missed the beginning of a rekeying, and no server runs to tell it. It
+    /// still checks gossip with the former authority.
+    pub(crate) misses_rekeying: bool,
 }
 
 impl HostState {
@@ -59,9 +62,12 @@ impl HostState {
         self.has_bad_link() || self.has_slow_disk
     }
 
-    /// Whether some of the host's packets or TLS handshakes fail.
+    /// Whether some of the host's packets, signatures or TLS handshakes fail.
     const fn has_bad_link(&self) -> bool {
-        self.faults.loss_percent > 0 || self.faults.has_small_mtu || self.has_wrong_clock
+        self.faults.loss_percent > 0
+            || self.faults.has_small_mtu
+            || self.has_wrong_clock
+            || self.misses_rekeying
     }
 
     /// The time that the cluster may need for a change from this state to another one.

@@ -209,6 +209,11 @@ impl Disk {
         self.names.get(path).map(|inode| self.inodes[*inode].current.clone())
     }
 
+    /// The content of each file.
+    pub(crate) fn contents(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.names.values().map(|inode| self.inodes[*inode].current.clone())
+    }
+
     /// Flips a bit in the middle of a file, or cuts it there.
     pub(crate) fn damage(&mut self, path: &Path, cuts: bool) {
         let Some(inode) = self.names.get(path).copied() else { return };

@@ -13,7 +13,7 @@ use crate::{
     random::Random,
     scenario::{FEATURES, Kind, Scenario, Step},
 };
-pub use adoption::ADOPTION_GOALS;
+pub use adoption::{ADOPTION_GOALS, REKEYING_GOALS};
 pub use datacenters::DATACENTER_GOALS;
 pub use drills::{LINK_FAULTS, generate_drills, generate_link_fault};
 pub use outages::{OUTAGE_GOALS, generate_outage};
@@ -69,6 +69,9 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
     if profile == Profile::Adoption {
         return adoption::generate(seed, is_dense);
     }
+    if profile == Profile::Rekeying {
+        return adoption::generate_rekeying(seed, is_dense);
+    }
     if profile == Profile::Datacenters {
         return datacenters::generate(seed, is_dense);
     }
@@ -102,6 +105,7 @@ pub fn generate_with_profile(seed: u64, profile: Profile, is_dense: bool) -> Sce
         _ if needed_feature(first) == Some(feature) => true,
         "doctor" | "consul" | "operator" | "drills" | "outages" | "steady" => false,
         "adopt" | "keyless" | "own-ca" | "datacenters" | "third" | "handmade" => false,
+        "rekeying" => false,
         "journal" => profile == Profile::Journal,
         "trusting" | "enforced" => Random::new(seed, feature).percent(50),
         "packed" => Random::new(seed, feature).percent(40),
@@ -499,6 +503,7 @@ mod tests {
             .chain((0..30).map(|seed| stress::generate(seed, seed % 2 == 1)))
             .chain((0..8).map(|seed| evictions::generate(seed, seed % 2 == 1)))
             .chain((0..18).map(|seed| adoption::generate(seed, seed % 2 == 1)))
+            .chain((0..30).map(|seed| adoption::generate_rekeying(seed, seed % 2 == 1)))
             .chain((0..30).map(|seed| datacenters::generate(seed, seed % 2 == 1)))
             .chain([generate_with_profile(0, Profile::Journal, false)])
             .collect();

@@ -57,9 +57,9 @@ use std::{
 pub use checks::{Event, Failure, INVARIANTS, Outcome};
 pub use generate::{
     ADOPTION_GOALS, CONSUL_GOALS, DATACENTER_GOALS, FIRST_CONSUL_SEED, LINK_FAULTS, OUTAGE_GOALS,
-    Profile, STRESS_GOALS, generate, generate_diagnosis, generate_drills, generate_life,
-    generate_link_fault, generate_outage, generate_recovery, generate_recovery_with_profile,
-    generate_with_profile,
+    Profile, REKEYING_GOALS, STRESS_GOALS, generate, generate_diagnosis, generate_drills,
+    generate_life, generate_link_fault, generate_outage, generate_recovery,
+    generate_recovery_with_profile, generate_with_profile,
 };
 pub use known::{KnownFailure, known_failures};
 pub use render::html;

@@ -234,10 +234,20 @@ pub(crate) struct Network {
     pub(crate) datagrams: Vec<(usize, Datagram)>,
     pub(crate) blackout: Blackout,
     pub(crate) wiretap: Option<Wiretap>,
+    pub(crate) stand_ins: Option<StandIns>,
     /// The requests with the management token that were denied, each with its host.
     pub(crate) denied: Vec<(usize, String)>,
     next_id: u64,
     random: Random,
+}
+
+/// The tokens that clients send in place of the first management token, which a rekeying deletes.
+#[derive(Debug)]
+pub(crate) struct StandIns {
+    /// An ordinary token, which must keep working.
+    pub(crate) application: &'static str,
+    /// The operator's current management token, for the requests that need more.
+    pub(crate) operator: String,
 }
 
 /// A power failure of all hosts right after a write is acknowledged, which tests that the write was
@@ -263,6 +273,7 @@ impl Network {
             datagrams: Vec::new(),
             blackout: Blackout::None,
             wiretap: None,
+            stand_ins: None,
             denied: Vec::new(),
             next_id: 0,
             random: Random::new(seed, "network"),

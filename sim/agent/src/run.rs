@@ -248,6 +248,9 @@ impl World {
         self.wait_for(
             async move { tokio::join!(biased; first.set_up(), last.set_first_intention()) },
         )?;
+        if self.scenario.has("rekeying") {
+            self.create_tokens()?;
+        }
         self.users.iter().for_each(|user| self.spawn(user.clone().work()));
         self.converge(STARTUP)?;
         if self.scenario.has("adopt") {
@@ -373,6 +376,7 @@ impl World {
             }
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
             let is_frozen = program.process.borrow().as_ref().is_some_and(|p| p.is_frozen());
+            let misses_rekeying = self.misses_rekeying(host);
             let disk = lock(&machine.disk);
             HostState {
                 started_at: (is_running && !is_frozen).then_some(program.started_at),
@@ -383,6 +387,7 @@ impl World {
                 is_full: disk.is_full,
                 has_slow_disk: !disk.latency.is_zero(),
                 has_wrong_clock: skew_ms.abs() > MAX_SKEW_MS && self.scenario.has("tls"),
+                misses_rekeying,
             }
         };
         let mut checks = lock(&self.checks);

@@ -141,10 +141,12 @@ steps! {
     Drill "drill" 1 Some(0..=DRILL_COUNT as i64 - 1), "HOST N: the Nth drill";
     Lead "lead" 1 None, "HOST: this server takes the lead, and each host creates a session";
     Endure "endure" 0 None, "all agents have full service for 30 s, and keep those sessions";
-    Adopt "adopt" 1 Some(0..=299), "HOST N: `adopt` on this server, with the Nth interruption";
+    Adopt "adopt" 1 Some(0..=299), "HOST N: `adopt` or `rekey` there, with the Nth interruption";
     Enroll "enroll" 1 Some(0..=299), "HOST N: it joins the adoption, with the Nth interruption";
     Abandon "abandon" 0 Some(0..=299), "N: `adopt -abort` on each server that has joined";
-    LockOut "lock-out" 0 None, "`adopt -finish`, without the clients that have not joined";
+    LockOut "lock-out" 0 None, "`-finish`, without the clients that have not joined";
+    Raid "raid" 0 None, "the thief of a rekeying tries all its secrets at each server";
+    Rewind "rewind" 0 None, "restore the latest snapshot of a rekeying, which may not have ended";
     Link "link" 1 Some(0..=400), "HOST N: its datacenter is invited, with the Nth interruption";
     Mislink "mislink" 0 Some(0..=3), "N: the Nth wrong host gets an invitation for a datacenter";
     Unlink "unlink" 1 Some(0..=99), "HOST N: remove its datacenter; killed after N ticks, unless 0";
@@ -165,7 +167,10 @@ impl Kind {
 
     /// Whether the step needs the feature `adopt`.
     pub(crate) const fn is_adoption(self) -> bool {
-        matches!(self, Self::Adopt | Self::Enroll | Self::Abandon | Self::LockOut)
+        matches!(
+            self,
+            Self::Adopt | Self::Enroll | Self::Abandon | Self::LockOut | Self::Raid | Self::Rewind
+        )
     }
 
     /// Whether the step needs the feature `datacenters`.
@@ -205,7 +210,7 @@ impl Step {
 
 /// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
 /// each.
-pub(crate) const FEATURES: [&str; 25] = [
+pub(crate) const FEATURES: [&str; 26] = [
     "acl",
     "tls",
     "mesh",
@@ -231,6 +236,7 @@ pub(crate) const FEATURES: [&str; 25] = [
     "datacenters",
     "third",
     "handmade",
+    "rekeying",
 ];
 
 /// A cluster, and what happens to it.
@@ -344,6 +350,8 @@ impl Scenario {
                     || ["third", "handmade"].contains(&feature) && self.features.contains(&feature)
             }
             "third" | "handmade" => false,
+            "rekeying" if self.has("operator") => false,
+            "adopt" | "invite" if self.has("rekeying") => true,
             "acl" | "tls" if self.has("invite") => true,
             "tls" if self.has("own-ca") => true,
             "adopt" if self.has("invite") || self.has("operator") => false,

@@ -14,8 +14,8 @@ use std::{
 use clap::{Args, ValueEnum};
 use sim_agent::{
     ADOPTION_GOALS, CONSUL_GOALS, DATACENTER_GOALS, Failure, INVARIANTS, OPERATOR_INVARIANTS,
-    OUTAGE_GOALS, Outcome, Profile, SCENARIOS, STEPS, STRESS_GOALS, Scenario, generate_diagnosis,
-    generate_drills, generate_life, generate_link_fault, generate_outage,
+    OUTAGE_GOALS, Outcome, Profile, REKEYING_GOALS, SCENARIOS, STEPS, STRESS_GOALS, Scenario,
+    generate_diagnosis, generate_drills, generate_life, generate_link_fault, generate_outage,
     generate_recovery_with_profile, generate_with_profile, known_failures,
 };
 
@@ -211,6 +211,7 @@ fn missed_goals(all: &[(u64, Outcome)], profile: Profile) -> Vec<&'static str> {
         .chain(INVARIANTS)
         .filter(|goal| !OUTAGE_GOALS.contains(goal) && !STRESS_GOALS.contains(goal))
         .filter(|goal| !ADOPTION_GOALS.contains(goal) && !DATACENTER_GOALS.contains(goal))
+        .filter(|goal| !REKEYING_GOALS.contains(goal))
         .collect();
     if let Some(narrow) = profile.narrow_goals() {
         goals = narrow;

@@ -29,6 +29,15 @@ fn an_open_cluster_is_adopted_although_its_commands_are_killed() {
 }
 
 #[test]
+fn a_rekeying_shuts_out_the_thief_of_a_disk_and_a_restore_does_not_let_it_in() {
+    let text =
+        "servers 1 clients 1 seed 1 rekeying\nat 0s adopt n1 9\nat 0s lock-out\nat 0s raid\n";
+    let outcome = run(&Scenario::parse(text).unwrap(), false);
+    assert_eq!(outcome.failure, None);
+    assert!(outcome.reached.contains("rekeying-restore"));
+}
+
+#[test]
 fn a_datacenter_is_linked_by_killed_commands_and_lives_alone_until_it_is_removed() {
     let text = "servers 1 clients 1 seed 1 datacenters\nat 0s link n3 400\nat 0s intrude n4\n\
         at 0s split n3 n3\nat 0s turn-over n4\nat 0s publish n1 1\nat 0s settle\n\

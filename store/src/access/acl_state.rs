@@ -4,6 +4,7 @@
 mod authors;
 mod connections;
 mod expired;
+mod exposure;
 mod hosts;
 mod label;
 mod policies;
@@ -40,7 +41,10 @@ use crate::{
     limits::Usage,
     pairs::Pairs,
     prepared::Queries,
-    state::own::{ACL_PREFIX, READ_ONLY, key},
+    state::{
+        Rekeyed,
+        own::{ACL_PREFIX, READ_ONLY, key},
+    },
 };
 use expired::ExpiredTokens;
 use policies::StoredPolicy;
@@ -64,6 +68,7 @@ pub struct AclState {
     enforcement: Option<enforcement::Settings>,
     defaults: Option<enforcement::Defaults>,
     serial_floor: Option<u64>,
+    rekeyed: Option<Rekeyed>,
     /// The bindings of hosts, by the keys of their records. Agents have only those that are
     /// amended or have grants.
     bindings: BTreeMap<String, BoundHost>,
@@ -234,6 +239,7 @@ impl AclState {
         self.usage.set(kind, id, value.len());
         match kind {
             "switch" => self.switch = from_json(value).unwrap_or_default(),
+            "rekeyed" => return self.rekeyed = from_json(value),
             "token" => return self.set_token(id, from_json(value)),
             "pair" => return self.pairs.set(id, from_json(value)),
             "query" => return self.queries.set(id, from_json(value)),
@@ -280,15 +286,18 @@ impl AclState {
         }
         let accessor = match secret {
             "" | NOBODY => ANONYMOUS,
-            secret => {
-                let hash = hash(secret);
-                if self.revoked.has_hash(&hash) {
-                    return None;
-                }
-                self.secrets.get(&hash)?
-            }
+            secret => self.accessor_for(&hash(secret))?,
         };
         self.owner(accessor, now)
+    }
+
+    /// The accessor of the token whose permissions the secret with this hash has.
+    fn accessor_for(&self, hash: &str) -> Option<&String> {
+        if self.revoked.has_hash(hash) {
+            self.revoked.successor(hash)
+        } else {
+            self.secrets.get(hash)
+        }
     }
 
     /// The permissions of the token with this accessor ID. `None` if it is unknown or expired.
@@ -351,6 +360,7 @@ impl AclState {
         all.extend(self.enforcement.map(|set| (enforcement::PREFIX.to_owned(), to_json(&set))));
         all.extend(self.defaults.map(|set| (enforcement::DEFAULTS.to_owned(), to_json(&set))));
         all.extend(self.serial_floor.map(|floor| (enforcement::FLOOR.to_owned(), to_json(&floor))));
+        all.extend(self.rekeyed.iter().map(|mark| entry("rekeyed", "", mark)));
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
         all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));

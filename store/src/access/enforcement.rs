@@ -37,4 +37,8 @@ impl Defaults {
 pub(crate) struct Settings {
     /// Whether servers refuse what a host's policy does not allow.
     pub(crate) is_enforced: bool,
+    /// Set in place of `is_enforced` during a rekeying, while hosts sign with two authorities.
+    /// Agents of all versions then check no gossip, but the servers still check each request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_paused: bool,
 }

@@ -15,14 +15,22 @@ const MAX_SECRETS: usize = 1000;
 /// The operation that marks a secret as used for an initial management token. `None` if it is
 /// marked already.
 pub(crate) fn record_use(state: &State, secret: &str) -> Option<Op> {
+    record_uses(state, [secret])
+}
+
+/// Like [`record_use`], for several secrets.
+pub(crate) fn record_uses<'a>(
+    state: &State,
+    secrets: impl IntoIterator<Item = &'a str>,
+) -> Option<Op> {
     let key = key("initial", "");
-    let hash = hash(secret);
     let entry = state.own().get(&key);
     let mut hashes: Vec<String> = entry.map(content).unwrap_or_default();
-    if hashes.contains(&hash) {
+    let new = Vec::from_iter(secrets.into_iter().map(hash).filter(|new| !hashes.contains(new)));
+    if new.is_empty() {
         return None;
     }
-    hashes.push(hash);
+    hashes.extend(new);
     let kept = &hashes[hashes.len().saturating_sub(MAX_SECRETS)..];
     Some(put(key, &kept, entry))
 }

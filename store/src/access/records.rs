@@ -241,6 +241,11 @@ impl Token {
         self.expires.is_some_and(|end| end <= now)
     }
 
+    /// Whether the token is neither that of a host, nor the anonymous one.
+    pub(crate) fn is_for_programs(&self) -> bool {
+        self.accessor != ANONYMOUS && !self.grants.policies.contains(&self.accessor)
+    }
+
     /// The token as agents get it, with a hash instead of the secret. A secret that is not a UUID
     /// could be guessed from its hash, so agents get neither, and have to ask a server.
     fn for_agents(self, role: impl Fn(&str) -> Option<Role>) -> Self {
@@ -291,7 +296,7 @@ pub(crate) fn for_agents(
             let index = Some(entry.create_index);
             to_json(&Root { certificate, key: String::new(), index, ..root })
         }
-        Some("switch" | "policy" | "role" | "acme" | "address" | "config" | "pair") => {
+        Some("switch" | "policy" | "role" | "acme" | "address" | "config" | "pair" | "rekeyed") => {
             entry.value.to_vec()
         }
         _ => Vec::new(),

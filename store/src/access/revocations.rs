@@ -61,6 +61,14 @@ pub(crate) struct Revocation {
     /// the time of the revocation, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) handover: Option<u64>,
+    /// Whether a rekeying has revoked the token. The certificates of its services then end with the
+    /// former service CA, so that the mesh keeps working.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_exposed: bool,
+    /// The accessor of the token for which an exposed one stands during its `handover`, because the
+    /// host's DNS and proxy still use it. A thief gains no permission by that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) successor: Option<String>,
 }
 
 /// All revoked tokens of hosts.
@@ -68,6 +76,10 @@ pub(crate) struct Revocation {
 pub struct Revocations {
     pub(crate) by_accessor: BTreeMap<String, Revocation>,
     by_hash: BTreeMap<String, Reason>,
+    /// The hashes of the secrets that a rekeying has revoked.
+    exposed: BTreeSet<String>,
+    /// Each [`Revocation::successor`], by the hash of the revoked secret.
+    successors: BTreeMap<String, String>,
     /// The highest `Revocation::index` seen so far.
     pub(crate) index: u64,
 }
@@ -91,10 +103,16 @@ impl Revocations {
     pub(super) fn set(&mut self, accessor: &str, new: Option<Revocation>) {
         if let Some(old) = self.by_accessor.remove(accessor) {
             self.by_hash.remove(&old.hash);
+            self.exposed.remove(&old.hash);
+            self.successors.remove(&old.hash);
         }
         if let Some(new) = new {
             self.index = self.index.max(new.index);
             self.by_hash.insert(new.hash.clone(), new.reason);
+            if new.is_exposed {
+                self.exposed.insert(new.hash.clone());
+            }
+            self.successors.extend(new.successor.clone().map(|id| (new.hash.clone(), id)));
             self.by_accessor.insert(accessor.to_owned(), new);
         }
     }
@@ -128,10 +146,18 @@ impl Revocations {
         self.by_accessor.values().filter(has_one).map(|one| one.node.clone()).collect()
     }
 
+    /// The accessor of the token for which the revoked secret with this hash stands for a moment.
+    pub(super) fn successor(&self, hash: &str) -> Option<&String> {
+        self.successors.get(hash)
+    }
+
     /// For each revoked token, the number that identifies its host in the certificates of services.
     /// See [`host_tag`].
     pub fn tags(&self) -> impl Iterator<Item = u64> {
-        self.by_hash.keys().filter_map(|hash| tag(hash))
+        self.by_hash
+            .keys()
+            .filter(|hash| !self.exposed.contains(*hash))
+            .filter_map(|hash| tag(hash))
     }
 
     /// The [tags](host_tag) of the hosts that must leave the gossip pool.

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     access::enforcement::DEFAULTS,
-    state::{AGENT_CAS, Key, Op, State, Verb},
+    state::{AGENT_CAS, Key, Op, Rekeyed, State, Verb},
 };
 
 /// Maximum number of agent CAs in a snapshot. That is ample, because snapshots omit expired CAs.
@@ -17,13 +17,13 @@ const MAX_BYTES: usize = 1 << 20;
 
 /// Whether the snapshot is from another cluster, which this one does not replace. A cluster without
 /// enrolled clients may be a replacement for lost servers, and has to trust their agents. An
-/// adopted cluster never trusts the CAs from before its adoption again.
+/// adopted or rekeyed cluster never trusts its former CAs again.
 fn is_unrelated(state: &State, saved: &[(Key, String)]) -> bool {
     let has_clients = || {
         state.own().tree(AGENT_CAS).next().is_some()
             && records(state).any(|entry| !EnrolledHost::of(entry).is_server())
     };
-    let is_adopted = state.own().get(DEFAULTS).is_some();
+    let is_adopted = [DEFAULTS, Rekeyed::KEY].iter().any(|key| state.own().get(key).is_some());
     !saved.iter().any(|(_, pem)| has_ca(state, pem)) && (is_adopted || has_clients())
 }
 

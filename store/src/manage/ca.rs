@@ -29,6 +29,8 @@ const MIN_LEAF_TTL: u64 = 3_600_000;
 const MIN_UNVALIDATED_LEAF_TTL: u64 = 10_000;
 /// Maximum size of `RootCert` in bytes. It is limited because every agent and proxy gets a copy.
 const MAX_ROOT_CERT_BYTES: usize = 64 << 10;
+/// Milliseconds for which an operator's own CA that has leaked stays trusted after its replacement.
+const EXPOSED_GRACE: u64 = 600_000;
 const DAY: u64 = 86_400_000;
 /// A new CA is valid from this many milliseconds before its creation, to allow for clock skew.
 const CA_BACKDATE: u64 = 3_600_000;
@@ -189,6 +191,38 @@ fn has_copies(cx: &PlanContext<'_>) -> bool {
     cx.primary_for(CA).is_some() || cx.state.is_migrating()
 }
 
+/// The IDs of the CAs, unless they are copies.
+pub(super) fn own_roots(cx: &PlanContext<'_>) -> Vec<String> {
+    let all = cx.entries(CA).map(content::<Root>).map(|root| root.id);
+    if has_copies(cx) { Vec::new() } else { all.collect() }
+}
+
+/// Whether the operator has supplied the CA in this datacenter.
+pub(super) fn is_given_here(cx: &PlanContext<'_>) -> bool {
+    !has_copies(cx) && !settings(cx).given().key.is_empty()
+}
+
+fn was_on_leaked_disk(cx: &PlanContext<'_>, root: &Root) -> bool {
+    cx.acls.rekeyed().is_some_and(|mark| mark.roots.contains(&root.id))
+}
+
+/// Whether a rekeying has given up on the CA that signs.
+pub(super) fn is_exposed(cx: &PlanContext<'_>) -> bool {
+    roots(cx).last().is_some_and(|root| was_on_leaked_disk(cx, root))
+}
+
+/// The operations that delete the CAs on which a rekeying has given up, if another one has signed
+/// for `grace` milliseconds.
+pub(super) fn retire_exposed(cx: &PlanContext<'_>, grace: u64) -> Vec<Op> {
+    let is_settled =
+        |new: &Root| !was_on_leaked_disk(cx, new) && new.created.abs_diff(cx.now) >= grace;
+    if !roots(cx).last().is_some_and(is_settled) {
+        return Vec::new();
+    }
+    let all = cx.entries(CA).map(content::<Root>);
+    all.filter(|root| was_on_leaked_disk(cx, root)).map(|root| delete(key(CA, &root.id))).collect()
+}
+
 /// Describes the cryptographic work for a request: whether the settings `wanted` require a new CA,
 /// and which leaf certificate to sign. The agent on the leader does that work, outside the store.
 fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option<Leaf>) -> Order {
@@ -197,10 +231,12 @@ fn order(cx: &PlanContext<'_>, request: &Manage, wanted: &Settings, leaf: Option
     let given = wanted.given();
     // Never rotate a CA that is copied from the primary datacenter or from Consul: they rotate it.
     let is_copy = current.is_some() && has_copies(cx);
-    // Rotate a CA after half its lifetime, unless the operator has supplied it: it would only be
-    // replaced by itself.
-    let is_old = given.certificate.is_empty()
-        && current.as_ref().is_some_and(|r| cx.now / DAY > (r.created + lifetimes.root / 2) / DAY);
+    // Rotate a CA after half its lifetime or in a rekeying, unless the operator has supplied it: it
+    // would only be replaced by itself.
+    let is_due = |root: &Root| {
+        cx.now / DAY > (root.created + lifetimes.root / 2) / DAY || was_on_leaked_disk(cx, root)
+    };
+    let is_old = given.certificate.is_empty() && current.as_ref().is_some_and(is_due);
     let stored = settings(cx);
     let has_other_key =
         given != stored.given() || given.key.is_empty() && wanted.key_type() != stored.key_type();
@@ -333,7 +369,9 @@ pub(super) fn signed(
         None if has_copies(cx) => Vec::new(),
         // Delete former CAs whose leaf certificates have expired. Assume at least the default
         // lifetime for those, because `LeafCertTTL` may have been longer when they were signed.
-        None => retire(cx, order.lifetimes.1.max(3 * DAY)),
+        None => {
+            [retire(cx, order.lifetimes.1.max(3 * DAY)), retire_exposed(cx, EXPOSED_GRACE)].concat()
+        }
     };
     Ok(Step::Done(ops, Certificate { pem: made.certificate.clone() }))
 }

@@ -51,12 +51,23 @@ pub struct Site {
     pub cas: String,
     /// Whether an operator has removed it.
     pub removed: bool,
+    /// Whether a rekeying has ended the trust in these CAs. The datacenter needs a new one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub exposed: bool,
+    /// Whether it may have hosts that have not joined its rekeying.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_hosts: bool,
     /// The hash of its [`Link::secret`]. Only the primary datacenter has it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub hash: String,
 }
 
 impl Site {
+    /// The CAs that count for its servers.
+    pub fn trusted_cas(&self) -> &str {
+        if self.exposed { "" } else { &self.cas }
+    }
+
     /// Whether it has one of the certificates in `cas`, as a later state of the same cluster does.
     pub fn shares_ca(&self, cas: &str) -> bool {
         let own = self.cas.split_inclusive("-----END CERTIFICATE-----").map(str::trim);
@@ -101,6 +112,11 @@ impl Link {
     /// The secret of the global management token with which this datacenter replicates.
     pub fn token(&self) -> String {
         token_of(&self.secret)
+    }
+
+    /// Whether a rekeying has ended this link.
+    pub const fn is_void(&self) -> bool {
+        self.secret.is_empty()
     }
 
     /// Whether these ACLs were replicated over a link. After `init -restore`, only they tell that.
@@ -155,6 +171,24 @@ fn sites(state: &State) -> Sites {
     state.own().get(Federation::SITES).map(content).unwrap_or_default()
 }
 
+/// Why the federation does not let an adoption or a rekeying leave the phase `Clients`.
+pub(super) fn obstacle_to_closing(cx: &PlanContext<'_>) -> Option<String> {
+    let Some(primary) = cx.primary else {
+        // The former tokens of such hosts would get certificates from the new service CA.
+        let mut sites = sites(cx.state).into_iter();
+        let (name, _) = sites.find(|(_, site)| site.awaits_hosts && !site.exposed)?;
+        let is_rekeying = cx.acls.is_rekeying();
+        return is_rekeying.then(|| format!("{name} must end its phase 2 first, or be removed"));
+    };
+    let own = cx.acls.datacenter();
+    Link::read(cx.state).is_none_or(|link| link.is_void()).then(|| {
+        format!(
+            "{own} is not linked to {primary} yet; run 'quorate invite -datacenter={own}' there, \
+             and 'quorate join' on a server here"
+        )
+    })
+}
+
 /// The list as other datacenters and clients get it.
 fn without_hashes(mut sites: Sites) -> Sites {
     sites.values_mut().for_each(|site| site.hash.clear());
@@ -197,6 +231,14 @@ fn check_servers(cx: &PlanContext<'_>) -> Result<(), Managed> {
     })
 }
 
+/// Refuses to end enforcement in a primary with linked datacenters.
+pub(super) fn check_enforcement(cx: &PlanContext<'_>, is_on: bool) -> Result<(), Managed> {
+    if is_on || cx.primary.is_some() || sites(cx.state).values().all(|site| site.removed) {
+        return Ok(());
+    }
+    Err(Managed::wrong("without enforcement, clients would get the WAN key of all datacenters"))
+}
+
 /// Creates the invitation for a datacenter.
 pub(super) fn invite(
     cx: &PlanContext<'_>,
@@ -231,6 +273,8 @@ pub struct SiteRequest {
     pub invitation: Option<String>,
     /// Whether its cluster runs already.
     pub is_running: bool,
+    /// See [`Site::awaits_hosts`].
+    pub awaits_hosts: bool,
     /// The trust domain of the service CA that it has replicated. It must be that of the primary.
     pub trust_domain: Option<String>,
 }
@@ -265,14 +309,35 @@ pub(super) fn enroll(
             ops.push(rotation.save(stored));
         }
     }
-    let SiteRequest { secret, cas, .. } = request;
-    sites.insert(name.clone(), Site { cas, removed: false, hash: hash(&secret) });
+    let SiteRequest { secret, cas, awaits_hosts, .. } = request;
+    sites.insert(name.clone(), Site { cas, awaits_hosts, hash: hash(&secret), ..Site::default() });
     if to_json(&sites).len() > MAX_SITES_BYTES {
         return Err(conflict("the federation has too many datacenters or agent CAs".into()));
     }
     ops.extend(update(cx.state, Federation::SITES, &sites));
     ops.extend(repair_token(cx, &name, &token_of(&secret)));
     Ok(Step::Done(ops, without_hashes(sites)))
+}
+
+/// Why a datacenter that was rekeyed gets no link with the datacenter `name`.
+pub fn still_exposed(name: &str) -> String {
+    format!("{name} still has its former secrets; first run 'quorate rekey' there, up to phase 2")
+}
+
+/// The operations that end all links in a rekeying. The servers of each datacenter have had the
+/// secrets of all, so none of them is trusted until it has a new CA.
+pub(super) fn expose(state: &State) -> Vec<Op> {
+    let mut sites = sites(state);
+    if sites.is_empty() {
+        return Vec::new();
+    }
+    for site in sites.values_mut().filter(|site| !site.removed) {
+        site.exposed = true;
+        site.hash.clear();
+    }
+    let void = Link::read(state).map(|link| Link { secret: String::new(), ..link });
+    let link = void.and_then(|link| update(state, FEDERATION_LINK, &link));
+    update(state, Federation::SITES, &sites).into_iter().chain(link).collect()
 }
 
 /// Decides whether a datacenter gets a new secret, and takes the use of its invitation.
@@ -294,6 +359,10 @@ fn admit(
     };
     let redemption = invitation::redeem_for(cx, invitation, Some(name))?.1;
     let is_taken = match known {
+        Some(site) if site.exposed && site.shares_ca(&request.cas) => {
+            return Err(conflict(still_exposed(name)));
+        }
+        Some(site) if site.exposed => !request.is_running,
         Some(site) => !is_removed && !site.shares_ca(&request.cas),
         None => is_in_pool && !request.is_running,
     };
@@ -377,6 +446,10 @@ pub(crate) fn keep_removed(state: &State, acls: &AclState) -> Vec<Op> {
 /// Refuses to restore the snapshot of another datacenter, which has the agent CAs `cas`. It would
 /// make the hosts and the CA of that datacenter those of this one.
 pub(super) fn check_snapshot(cx: &PlanContext<'_>, cas: &[(Key, String)]) -> Result<(), Managed> {
+    if cx.acls.was_rekeyed() {
+        // A server that was downgraded would restore the former tokens.
+        check_servers(cx).map_err(|refusal| Managed::wrong(refusal.body))?;
+    }
     let own = cx.acls.datacenter();
     let is_own = |pem: &str| cx.state.own().tree(AGENT_CAS).any(|(_, ca)| ca.value == pem);
     let foreign = Vec::from_iter(cas.iter().filter(|(_, pem)| !is_own(pem)));
@@ -396,7 +469,7 @@ pub(super) fn check_snapshot(cx: &PlanContext<'_>, cas: &[(Key, String)]) -> Res
 pub(super) fn follow(cx: &PlanContext<'_>, told: &Federation, is_new: bool) -> Handled<bool> {
     let Some(link) = &told.link else { return Err(Managed::wrong("the link is missing")) };
     // Replication would delete the management token of a founder that has no record yet.
-    if records(cx.state).next().is_none() {
+    if !records(cx.state).any(|entry| EnrolledHost::of(entry).is_server()) {
         return Err(conflict("no server is enrolled yet".into()));
     } else if !is_new && Link::read(cx.state).is_none_or(|own| own.secret != link.secret) {
         return Err(conflict("this datacenter has another link now".into()));

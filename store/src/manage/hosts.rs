@@ -17,6 +17,7 @@
 //! - `displace` leaves each node ID with one holder.
 //! - `granting` decides which services a host may announce beyond its policy.
 //! - `adoption` has the phases in which a running cluster gets enrolled hosts.
+//! - `rekeying` has what these phases do beyond that if the former secrets have leaked.
 //! - `issue` signs credentials and grants.
 //! - `alias` finds the host of a member that runs under another name.
 //! - `server_report` keeps the record of a server equal to what that server reports.
@@ -57,6 +58,7 @@ pub(super) mod old_restores;
 mod policy;
 pub(super) mod receipt;
 pub(super) mod registry;
+pub(super) mod rekeying;
 pub(super) mod remove;
 mod sender;
 pub(super) mod server_report;
@@ -86,21 +88,26 @@ pub(super) fn enroll(cx: &PlanContext<'_>, request: &Manage, evidence: &Evidence
 }
 
 /// Enrolls a server that has joined an adoption without the Raft log. `ca` is the proof that it has
-/// the new agent CA.
+/// the new agent CA, and `former` that of its host token before a rekeying.
 pub(super) fn enroll_adopted(
     cx: &PlanContext<'_>,
     request: &Manage,
-    host: HostRequest,
-    ca: &str,
+    (host, ca, former): (HostRequest, String, Option<String>),
 ) -> Handled<bool> {
-    adoption::check_own_enrollment(cx, ca)?;
-    enroll(cx, request, &Evidence { host, has_ca: true, ..Evidence::default() })
+    adoption::check_own_enrollment(cx, &ca)?;
+    enroll(cx, request, &Evidence { host, has_ca: true, proof: former, ..Evidence::default() })
 }
 
 /// Turns the enforcement of host policies on or off for an operator.
 pub(super) fn set_enforcement(cx: &PlanContext<'_>, is_on: bool) -> Handled<bool> {
-    if is_on && adoption::awaits_hosts(cx.state) {
-        return Err(Managed::wrong("the adoption ends with enforcement; see 'quorate hosts'"));
+    match adoption::Adoption::read(cx.state) {
+        Some(begun) if begun.is_rekeying && begun.phase != adoption::Phase::Done => {
+            return Err(Managed::wrong("the rekeying ends with enforcement; see 'quorate hosts'"));
+        }
+        _ if is_on && adoption::awaits_hosts(cx.state) => {
+            return Err(Managed::wrong("the adoption ends with enforcement; see 'quorate hosts'"));
+        }
+        _ => {}
     }
     enforcement::set(cx, is_on)
 }

@@ -29,7 +29,9 @@ use super::{
     hosts::{adoption::awaits_hosts, encoding::EnrolledHost, registry::records},
     intention, names,
     operation::{Handled, Step},
-    request::{Group, Manage, Managed, News, PlanContext, Planned, answer, content, delete, mark},
+    request::{
+        Group, Manage, Managed, News, PlanContext, Planned, RULES, answer, content, delete, mark,
+    },
     token,
 };
 use crate::{
@@ -46,9 +48,6 @@ const TOKENS: [&str; 3] = ["policy", "role", "token"];
 /// The kinds of records that are replicated for the service mesh. The CA is replicated only if ACLs
 /// are enabled.
 const CONNECTIONS: [&str; 3] = ["intention", "config", CA];
-/// The name of the marker record which says that this datacenter replicates intentions and config
-/// entries from the primary datacenter.
-pub(super) const RULES: &str = "rules";
 /// Records are grouped for comparison by this many leading characters of their IDs.
 const GROUP_PREFIX_LENGTH: usize = 2;
 /// Approximate limit on one replication response, in bytes. The secondary datacenter gets the

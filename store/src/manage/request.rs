@@ -17,7 +17,7 @@ use crate::{
     login,
     state::{
         Attempt, Entry, Key, Op, SessionId, State, Verb,
-        own::{REPLICATED_PREFIX, key},
+        own::{FEDERATION_LINK, REPLICATED_PREFIX, key},
     },
     text::reader::{BodyError, is_empty},
 };
@@ -267,12 +267,18 @@ pub(super) fn mark(name: &str) -> Key {
     format!("{REPLICATED_PREFIX}{name}").into()
 }
 
+/// The name of the marker record which says that this datacenter replicates intentions and config
+/// entries from the primary datacenter.
+pub(super) const RULES: &str = "rules";
+
 impl<'a> PlanContext<'a> {
     /// The name of the primary datacenter, if this datacenter has replicated `what` from there:
     /// `authority` for the mesh CA, or `rules` for intentions and config entries.
     pub(super) fn primary_for(&self, what: &str) -> Option<&'a str> {
         let primary = self.primary?;
-        let is_replicated = self.state.own().get(&mark(what)).is_some();
+        // The first replication over a link would delete the rules that were written here before.
+        let is_due = what == RULES && self.state.own().get(FEDERATION_LINK).is_some();
+        let is_replicated = is_due || self.state.own().get(&mark(what)).is_some();
         is_replicated.then_some(primary)
     }
 

@@ -2,8 +2,8 @@
 //! of the HTTP API shares some of these types.
 
 use super::{
-    limits, names, primary,
-    request::{Manage, Managed, Plan, PlanContext, Planned},
+    limits, names,
+    request::{Manage, Managed, Plan, PlanContext, Planned, RULES},
 };
 use crate::{
     access::{Access, Whole},
@@ -186,7 +186,7 @@ impl Route {
         self.senders.check(cx)?;
         let primary = match self.owner {
             Owner::Here | Owner::Both => None,
-            Owner::Primary if self.subject == Subject::Rules => cx.primary_for(primary::RULES),
+            Owner::Primary if self.subject == Subject::Rules => cx.primary_for(RULES),
             Owner::Primary => cx.primary,
             Owner::PrimaryUnless(is_local) => match cx.primary {
                 Some(primary) if !is_local(cx, request) => Some(primary),

@@ -15,12 +15,12 @@ use super::{
         self, adoption,
         identify::{Evidence, HostRequest},
         invitation::{self, InvitationTerms},
-        key_rotation,
+        key_rotation, rekeying,
     },
     intention, journal, legacy_acl, login, method, migration, names, oidc,
     operation::{self, Handled, Step},
     pair, policy, primary, query,
-    request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, delete, done},
+    request::{Manage, Managed, News, Plan, PlanContext, Planned, Then, answer, delete, done},
     role,
     route::{
         Owner::{Both, Here, Primary, PrimaryUnless},
@@ -51,7 +51,9 @@ pub use super::{
     acme::binding_seed,
     ca::Certificate,
     external::Binary,
-    federation::{CREATED_SEPARATELY, Federation, Link, Overview, Site, SiteRequest, Sites},
+    federation::{
+        CREATED_SEPARATELY, Federation, Link, Overview, Site, SiteRequest, Sites, still_exposed,
+    },
     hosts::{
         adoption::{Adoption, AdoptionSecrets, Phase, PoolMember},
         bind::Rivals,
@@ -64,6 +66,7 @@ pub use super::{
         limit::HostLimit,
         list::{EditedList, ListEdit},
         receipt::{HeldGrants, Receipt},
+        rekeying::{ExposedToken, Exposure},
         server_report::ServerReport,
         summary::HostSummary,
     },
@@ -353,7 +356,10 @@ routes! {
     /// Turns the enforcement of host policies on or off.
     SetEnforcement { is_on: bool as json } -> bool, Agents =
     PUT "/v1/quorate/enforcement" Acl(Write), Changes, Stays, Cluster, Here =>
-        |cx, _| hosts::set_enforcement(cx, is_on), "";
+        |cx, _| {
+            federation::check_enforcement(cx, is_on)?;
+            hosts::set_enforcement(cx, is_on)
+        }, "";
     /// Turns enforcement on in a new cluster.
     StartEnforcement {} -> bool, Servers =
     POST "/v1/quorate/enforcement" Token, Changes, Stays, Cluster, Here =>
@@ -373,15 +379,25 @@ routes! {
     /// Ends an adoption's phase `Servers`, once the leader has reached these with the new CA.
     AdmitClients { reached: Vec<NodeId> as json } -> bool, Servers =
     POST "/v1/quorate/adoption/clients" Token, Changes, Stays, Cluster, Here =>
-        |cx, _| adoption::admit_clients(cx, &reached), "";
-    /// Enrolls one of the first servers of an adoption. The text proves that it has the new CA.
-    EnrollAdopted { host: (HostRequest, String) as json } -> bool, Servers =
+        |cx, _| adoption::admit_clients(cx, &reached, federation::expose(cx.state)), "";
+    /// Enrolls one of the first servers of an adoption.
+    // The texts prove that it has the new CA, and in a rekeying its former host token.
+    EnrollAdopted { host: (HostRequest, String, Option<String>) as json } -> bool, Servers =
     POST "/v1/quorate/adoption/server" Token, Changes, Stays, Cluster, Here =>
-        |cx, r| hosts::enroll_adopted(cx, r, host.0, &host.1), "";
+        |cx, r| hosts::enroll_adopted(cx, r, host), "";
     /// Ends an adoption's phase `Clients`, once all hosts have joined.
     CloseAdoption {} -> bool, Servers =
     POST "/v1/quorate/adoption/closing" Token, Changes, Stays, Cluster, Here =>
-        |cx, _| adoption::close(cx).and_then(operation::commit), "";
+        |cx, _| operation::commit(adoption::close(cx, federation::obstacle_to_closing(cx))?), "";
+    /// Ends an adoption's phase `Closing`.
+    EndAdoption {} -> bool, Servers =
+    POST "/v1/quorate/adoption/done" Token, Changes, Stays, Cluster, Here =>
+        |cx, _| adoption::end(cx), "";
+    /// Returns the names of the hosts that have not joined a rekeying.
+    ListExposedHosts {} -> BTreeSet<String>, Servers =
+    GET "/v1/quorate/rekeying/hosts" Token, Shows, Stays, Cluster, Here =>
+        |cx, _| Ok(Step::Done(Vec::new(), rekeying::exposed_hosts(cx).map(|h| h.node).collect())),
+        "";
     /// Says what limiting each host to the services that it announces would do.
     PreviewLimits { hosts: Vec<Announcer> as json } -> Vec<HostLimit>, Agents =
     GET "/v1/quorate/host-limits" Acl(Read), Shows, Stays, Cluster, Here =>
@@ -618,7 +634,16 @@ routes! {
     PUT "/v1/quorate/adoption/abort" Acl(Write), Changes, Stays, Cluster, Here =>
         |cx, _| adoption::abort(cx), "forget it, unless all servers have joined";
     PUT "/v1/quorate/adoption/finish" Acl(Write), Changes, Stays, Cluster, Here =>
-        |cx, _| adoption::finish(cx), "end it without the hosts that have not joined";
+        |cx, _| adoption::finish(cx, federation::obstacle_to_closing(cx)),
+        "end it without the hosts that have not joined";
+    GET "/v1/quorate/rekeying/preview" Acl(Write), Shows, Stays, Cluster, Here =>
+        |cx, _| answer(&serde_json::json!(rekeying::preview(cx))),
+        "what a rekeying would delete, and leave";
+    PUT "/v1/quorate/rekeying/begin/{ca}" Acl(Write), Changes, Stays, Cluster, Here =>
+        |cx, r| adoption::begin_rekeying(cx, &r.item), "begin one, like an adoption";
+    GET "/v1/quorate/rekeying/exposed" Acl(Read), Shows, Stays, Cluster, Here =>
+        |cx, _| answer(&serde_json::json!(rekeying::leftovers(cx))),
+        "what the last one has left, or `null`";
     PUT "/v1/quorate/default-policy/{policy}" Acl(Write), Updates, Stays, Acls, Here =>
         adoption::set_default, "let an adopted cluster `allow` or `deny` by default";
     GET "/v1/quorate/migration" Acl(Write), Shows, Stays, Cluster, Here =>

@@ -22,6 +22,7 @@ use super::{
     locks,
     migration::{FINISHED, RECORD, RUNNING, is_for_logins},
     own::{ANCHORS, HOSTS, Key, LOCK_FLOOR, has_builtin_grants, is_saved},
+    rekeyed,
     restore::{self, RestoreFlags},
     restored_hosts,
     servers::{ServerChange, Servers},
@@ -461,6 +462,7 @@ impl State {
                 false => self.own.towards(&old.own, is_saved),
             };
             restored_hosts::adjust(&mut ops, &self.own, &old.own, flags);
+            rekeyed::adjust(&mut ops, &self.own, &old.own, flags);
             // The result can be ignored, because plain sets and deletes cannot fail.
             let _ = self.run_own(ops, own);
         }
@@ -549,6 +551,7 @@ impl State {
         let stays = |key: &str| is_live && (is_for_logins(key) || key.starts_with("acl/initial"));
         let mut ops = self.own.towards(imported, |key: &str| replaces(key) && !stays(key));
         restored_hosts::adjust(&mut ops, &self.own, imported, flags);
+        rekeyed::adjust(&mut ops, &self.own, imported, flags);
         if purpose == ImportPurpose::Handover {
             ops.push(Op { key: RUNNING.into(), verb: Verb::DeleteTree });
             ops.push(set(FINISHED.into(), "true"));

@@ -105,6 +105,7 @@ impl Ask {
             | Self::Maint
             | Self::RaftRecover
             | Self::Register
+            | Self::Rekey
             | Self::SnapshotRestore => Guard::Asks,
             Self::Acl(acl) => acl.guard(),
         }

@@ -28,15 +28,24 @@ const INIT_FLAGS: &[Flag] = &[
     ),
 ];
 
-const ADOPT_FLAGS: &[Flag] = &[
+/// The flags that find the files of a running agent.
+const AGENT_DIRS: &[Flag] = &[
     one(
         "config-dir",
         "dir",
         "Directory from which the agent reads settings. Default /etc/quorate.d.",
     ),
     one("data-dir", "dir", "Data directory of the agent, if only a flag of the agent names it."),
+];
+
+const ADOPT_FLAGS: &[Flag] = &[
     switch("finish", "End the adoption, and lock out the hosts that have not joined."),
     switch("abort", "Undo the adoption on this server, unless all servers have joined."),
+];
+
+const REKEY_FLAGS: &[Flag] = &[
+    switch("finish", "End the rekeying, and lock out the hosts that have not joined."),
+    switch("list", "List the leaked secrets that you have to replace yourself."),
 ];
 
 const HOSTS_FLAGS: &[Flag] = &[
@@ -77,9 +86,10 @@ pub(crate) const REJOIN: &[Flag] = &[
 ];
 
 pub(super) const ROWS: &[Spec] = &[
-    ask("adopt", Ask::Adopt, &[ADOPT_FLAGS]),
+    ask("adopt", Ask::Adopt, &[AGENT_DIRS, ADOPT_FLAGS]),
     ask("hosts", Ask::Hosts, &[FORMAT, HOSTS_FLAGS]),
     run("init", Action::Init, &[HOST, INIT_FLAGS, IDENTITY]),
     ask("invite", Ask::Invite, &[INVITE_FLAGS]),
     ask("join", Ask::Join, &[&[WAN], HOST, REJOIN]).takes(Any("<address...|invitation|@file|->")),
+    ask("rekey", Ask::Rekey, &[AGENT_DIRS, REKEY_FLAGS]),
 ];

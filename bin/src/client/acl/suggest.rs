@@ -5,7 +5,7 @@ use std::{fmt::Write as _, fs, path::Path};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use store::manage::ops::{Adoption, Phase};
+use store::manage::ops::{Adoption, HostSummary, Phase};
 
 use super::{Requests, show};
 use crate::{
@@ -49,6 +49,22 @@ impl Suggestion {
     }
 }
 
+/// The running services that would leave DNS under default deny.
+fn describe_unlisted(hosts: &[HostSummary]) -> String {
+    let mut text = String::new();
+    for host in hosts.iter().filter(|host| !host.grants_by_default.is_empty()) {
+        let (node, services) = (&host.node, &host.grants_by_default);
+        let _ = writeln!(
+            text,
+            "These services leave DNS, because the list of {node} lacks them: {}. To keep them:\n  \
+             quorate hosts -node={node} -allow={}",
+            services.join(", "),
+            services.join(" -allow=")
+        );
+    }
+    printable(&text, &['\n']).to_string()
+}
+
 /// Who would lose which access under default deny.
 fn describe_losers(losers: &[Suggestion]) -> String {
     let mut text = String::new();
@@ -78,6 +94,14 @@ impl Requests<'_> {
             return refuse("Error: the adoption still waits for servers; see 'quorate hosts'");
         } else if adoption.is_some() && policy == "deny" {
             let losers: Vec<Suggestion> = self.get("/v1/acl/suggestions").await.context("Error")?;
+            let hosts: Vec<HostSummary> = self.get("/v1/quorate/hosts").await.context("Error")?;
+            print(&describe_unlisted(&hosts));
+            if let Some(Adoption { missing, .. }) = adoption.filter(|one| !one.missing.is_empty()) {
+                print(&format!(
+                    "{} hosts have not joined, and their DNS needs a token; see 'quorate hosts'.\n",
+                    missing.len()
+                ));
+            }
             print(&describe_losers(&losers));
             confirm::loss(self.p, "Deny whatever no rule allows?")?;
         } else if adoption.is_some() {

@@ -84,7 +84,8 @@ impl AclResolver {
         for (name, secret) in own {
             let Some(secret) = secret else { continue };
             let setting = name.to_owned();
-            match self.known(&secret) {
+            let caller = self.caller(&Caller::new(&secret));
+            match self.known(caller.secret()) {
                 Ok(who) => {
                     own_accessors.push(who.accessor().to_owned());
                     if let Some(life) = lifetime(who.accessor())

@@ -109,7 +109,7 @@ impl AgentCas {
         // A server that has lost its data directory does not know the phase of an adoption.
         let adoption = self.local.own_entries(Adoption::KEY, true, REQUEST_TIMEOUT).await;
         let is_first = |(_, entry): &(Key, Entry)| Adoption::of(entry).phase == Phase::Servers;
-        if self.host.is_enrolled() && adoption.iter().flatten().any(is_first) {
+        if self.host.is_enrolled() && adoption.is_none_or(|all| all.iter().any(is_first)) {
             return Ok(Some(Vec::new()));
         }
         let new = match &issuer.settings.authority {

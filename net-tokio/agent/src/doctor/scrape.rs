@@ -19,7 +19,7 @@ use quorate_core::{
 };
 use quorate_host::{clock::now_ms, random};
 use serde::{Deserialize, Serialize};
-use store::access::{Caller, Who, scrape_key};
+use store::access::{AclState, Caller, Who, scrape_key};
 use tokio::time::timeout;
 
 use super::{
@@ -133,7 +133,8 @@ impl Scraper {
 
     async fn ask(&self, to: &Record, request: &Request) -> Option<Response> {
         let (mut session, _) = self.dialer.open(to.id, to.addr, SessionKind::Metrics).await.ok()?;
-        if self.dialer.handle.own_host().enforces_hosts() {
+        let handle = &self.dialer.handle;
+        if handle.own_host().enforces_hosts() || handle.access().with_book(AclState::is_rekeying) {
             self.prove_token(&mut session, to, request).await?;
         } else {
             session.send(request).await.ok()?;

@@ -19,7 +19,7 @@ use crate::{
     handle::AgentHandle,
     pool::gossip::{DatagramCounter, TestSockets},
     rpc::{
-        keys::Keys,
+        keys::{FormerReach, Keys},
         link::{self, Connection, PoolCredentials, Purpose, Reader, Writer},
         remote::Route,
     },
@@ -225,7 +225,11 @@ impl Dialer {
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
                 let view = own.handle.view();
-                let keys = own.handle.keys();
+                // While the servers join an adoption, only the former settings reach all of them.
+                let keys = &match own.handle.keys() {
+                    keys if keys.former_reach() == FormerReach::Servers => keys.former(),
+                    keys => keys.clone(),
+                };
                 let route = Route::of(&view, id).ok_or(Reach::Unknown)?;
                 let (_, mut wr) = route.begin(stream, &view, keys, Purpose::Everything).await?;
                 let _ = wr.finish().await;

@@ -7,7 +7,10 @@ use std::{collections::BTreeSet, path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_base::{persist::write_until_saved, task::Task};
 use quorate_catalog::{
-    doctor::report::{Notice, subject::ADOPTION_UNFINISHED},
+    doctor::report::{
+        Notice,
+        subject::{ADOPTION_UNFINISHED, REKEYING_UNFINISHED},
+    },
     view::{Member, Status, View},
 };
 use quorate_core::NodeId;
@@ -16,8 +19,9 @@ use store::{
     manage::{
         HostRequest,
         ops::{
-            AdmitClients, Adoption, AdoptionSecrets, Announcer, CloseAdoption, EnrollAdopted,
-            Operation, Phase, PoolMember, ReportAdoption, ReviewAdoption, Rotation, proof_of,
+            AdmitClients, Adoption, AdoptionSecrets, Announcer, CloseAdoption, EndAdoption,
+            EnrollAdopted, EnsureCa, ListExposedHosts, Operation, Phase, PoolMember,
+            ReportAdoption, ReviewAdoption, Rotation, proof_of,
         },
     },
     state::Entry,
@@ -28,7 +32,7 @@ use super::{
     POLL_INTERVAL, datacenter,
     flaws::{announcer, find_flaws},
     former_files::save_reach,
-    is_known,
+    is_known, rekeying,
 };
 use crate::{
     eviction::records::{self, leads},
@@ -41,12 +45,14 @@ use crate::{
 const MAX_MISSING: usize = 16_384;
 /// Maximum number of names in a finding of `doctor`.
 const MAX_NAMED: usize = 10;
-/// Number of rounds in a row in which all hosts must be ready for enforcement.
-const READY_ROUNDS: u32 = Adoption::SETTLE_TIME.div_duration_f32(POLL_INTERVAL) as u32;
 /// Longest time that a request waits until the cluster knows this server's management token.
 const ENROLLMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const ENROLLMENT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const ABORTED: &str = "it was aborted; run 'quorate adopt -abort' on this server, too";
+const BEGUN_ANEW: &str = "another server has begun anew; run 'quorate join' with its invitation";
+
+/// For how long a phase must have been ready to end, or why it is not.
+type Readiness = Result<Duration, Wait>;
 
 /// Why the leader cannot end a phase yet.
 enum Wait {
@@ -74,6 +80,13 @@ pub fn awaits_clients(handle: &AgentHandle) -> bool {
     handle.keys().former_reach() == FormerReach::Clients
 }
 
+/// Whether requests with this host's tokens still count as those of another caller.
+pub fn has_pending_tokens(handle: &AgentHandle) -> bool {
+    let is_unknown = || handle.own_host().token.get().is_some_and(|own| !is_known(handle, own));
+    handle.access().uses_former_tokens()
+        || handle.keys().former_reach() != FormerReach::Nobody && is_unknown()
+}
+
 /// Whether `secret` is a token that an adoption has written to this server's files, and that the
 /// cluster does not know yet. Commands and the proxy send it, where they used to send none.
 ///
@@ -88,14 +101,20 @@ pub async fn is_pending_token(handle: &AgentHandle, secret: &str) -> bool {
     let management = AdoptionSecrets::new(&ca.to_pem()).management_token(token);
     // Compare hashes, so that the time of the answer says nothing about the tokens.
     let given = proof_of(secret);
+    // In a rekeying, the former tokens stand in.
+    let has_stand_ins = handle.access().former_host_token().is_some();
     if given != proof_of(&management) {
-        return given == proof_of(token);
+        return given == proof_of(token) && !has_stand_ins;
     }
     let end = Instant::now() + ENROLLMENT_TIMEOUT;
     while awaits_clients(handle) && !is_known(handle, token) && Instant::now() < end {
         sleep(ENROLLMENT_POLL_INTERVAL).await;
     }
-    !is_known(handle, token)
+    if is_known(handle, token) {
+        handle.access().use_new_tokens();
+        return false;
+    }
+    !has_stand_ins
 }
 
 /// Keeps the reach of the former settings on disk, which has `reach` so far. The Raft state may
@@ -125,6 +144,11 @@ async fn follow(handle: &AgentHandle) {
         }
         let Ok(entry) = records::read(handle, Adoption::KEY).await else { continue };
         let found = entry.map(|entry| (Adoption::of(&entry), entry));
+        let is_rekeying = found.as_ref().is_some_and(|(adoption, _)| adoption.is_rekeying);
+        let (subject, abandoned) = match is_rekeying {
+            true => (REKEYING_UNFINISHED, BEGUN_ANEW),
+            false => (ADOPTION_UNFINISHED, ABORTED),
+        };
         let state = match found {
             Some((adoption, entry)) if handle.keys().takes_part_in(&adoption) => {
                 take_part(handle, &ca, &adoption).await;
@@ -133,12 +157,9 @@ async fn follow(handle: &AgentHandle) {
                 }
                 describe(&handle.view(), &adoption)
             }
-            _ => (reach == FormerReach::Servers).then(|| ABORTED.to_owned()),
+            _ => (reach == FormerReach::Servers).then(|| abandoned.to_owned()),
         };
-        let hold = |state: String| {
-            handle.history().notices.hold(Notice::about(ADOPTION_UNFINISHED, &state))
-        };
-        _notice = state.map(hold);
+        _notice = state.map(|state| handle.history().notices.hold(Notice::about(subject, &state)));
     }
 }
 
@@ -156,7 +177,8 @@ async fn take_part(handle: &AgentHandle, ca: &str, adoption: &Adoption) {
             invitation: None,
             is_returning: true,
         };
-        let _ = ask(handle, EnrollAdopted { host: (host, proof_of(ca)) }).await;
+        let former = handle.access().former_host_token().map(proof_of);
+        let _ = ask(handle, EnrollAdopted { host: (host, proof_of(ca), former) }).await;
     }
 }
 
@@ -166,26 +188,20 @@ async fn ask<O: Operation>(handle: &AgentHandle, operation: O) -> Result<O::Outp
 }
 
 /// Tries to end the current phase, and records what stands in the way. Returns for how many rounds
-/// all hosts have been ready for enforcement. `was_ready` is the result of the previous round.
+/// only time has been missing for that. `was_ready` is the result of the previous round.
 async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_ready: u32) -> u32 {
-    let mut ready_rounds = 0;
     let mut next = Adoption { obstacle: None, ..adoption.clone() };
-    let ended = match adoption.phase {
-        Phase::Servers => {
-            add_missing(&handle.view(), &mut next.missing, |m| m.record.role.is_server());
-            next.servers = next.needed_servers(&pool_members(&handle.view()));
-            admit_clients(handle, &next).await
-        }
-        Phase::Clients => match await_hosts(handle, &mut next.missing).await {
-            Ok(()) if was_ready >= READY_ROUNDS => ask(handle, CloseAdoption {}).await.map(drop),
-            Ok(()) => {
-                ready_rounds = was_ready + 1;
-                Err(Wait::Silently)
-            }
-            waiting => waiting,
-        },
-        Phase::Closing => replace_key(handle, &mut next, entry).await,
+    let ready = match adoption.phase {
+        Phase::Servers => await_servers(handle, &mut next).await,
+        Phase::Clients => await_hosts(handle, &mut next).await,
+        Phase::Closing => await_new_keys(handle, &next, entry).await,
         Phase::Done => return 0,
+    };
+    let ready_rounds = if ready.is_ok() { was_ready.saturating_add(1) } else { 0 };
+    let ended = match ready {
+        Ok(delay) if POLL_INTERVAL * was_ready >= delay => end_phase(handle, adoption).await,
+        Ok(_) => Err(Wait::Silently),
+        Err(wait) => Err(wait),
     };
     match ended {
         Ok(()) => return 0,
@@ -198,6 +214,19 @@ async fn lead(handle: &AgentHandle, adoption: &Adoption, entry: &Entry, was_read
     ready_rounds
 }
 
+async fn end_phase(handle: &AgentHandle, adoption: &Adoption) -> Result<(), Wait> {
+    match adoption.phase {
+        Phase::Servers => admit_clients(handle).await,
+        Phase::Clients => ask(handle, CloseAdoption {}).await.map(drop),
+        Phase::Closing | Phase::Done => {
+            ask(handle, EndAdoption {}).await?;
+            let what = adoption.noun();
+            tracing::info!("{what}: done");
+            Ok(())
+        }
+    }
+}
+
 fn pool_members(view: &View) -> Vec<PoolMember> {
     let convert = |m: &Member| PoolMember {
         name: name(m),
@@ -207,13 +236,24 @@ fn pool_members(view: &View) -> Vec<PoolMember> {
     view.members().map(convert).collect()
 }
 
+/// Updates who is needed in the record. Succeeds if all servers have joined.
+async fn await_servers(handle: &AgentHandle, next: &mut Adoption) -> Readiness {
+    if next.is_rekeying {
+        // An eviction has taken the record of a server that is gone.
+        let enrolled = handle.admission().host_names("").await.ok_or(Wait::Silently)?;
+        next.servers.retain(|name| enrolled.contains(name));
+    }
+    let view = handle.view();
+    let members = pool_members(&view);
+    add_missing(&view, &mut next.missing, |m| m.record.role.is_server());
+    next.servers = next.needed_servers(&members);
+    if next.missing_servers(&members).is_empty() { Ok(Duration::ZERO) } else { Err(Wait::Silently) }
+}
+
 /// Ends the phase `Servers`. There is no way back afterwards, so the leader first tries the new
 /// certificates with each server.
-async fn admit_clients(handle: &AgentHandle, adoption: &Adoption) -> Result<(), Wait> {
+async fn admit_clients(handle: &AgentHandle) -> Result<(), Wait> {
     let view = handle.view();
-    if !adoption.missing_servers(&pool_members(&view)).is_empty() {
-        return Err(Wait::Silently);
-    }
     let others =
         view.servers().filter(|m| m.status != Status::Left && m.record.id != handle.info.id);
     let with_route = |m: &Member| Some((Arc::clone(&m.record), Route::of(&view, m.record.id)?));
@@ -243,20 +283,27 @@ fn add_missing(view: &View, missing: &mut BTreeSet<String>, is_settled: impl Fn(
     missing.extend(new);
 }
 
-/// Updates the `missing` hosts. Succeeds if there are none, and enforcement would refuse nothing.
-async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Result<(), Wait> {
+/// Updates the missing hosts. Succeeds if there are none, and enforcement would refuse nothing.
+async fn await_hosts(handle: &AgentHandle, next: &mut Adoption) -> Readiness {
+    let Adoption { missing, is_rekeying, .. } = next;
     let mut settled = handle.admission().host_names("").await.ok_or(Wait::Silently)?;
     let add_removed = |acls: &AclState| {
         settled.extend(acls.revoked().removed_nodes().map(str::to_owned));
     };
     handle.access().with_book(add_removed);
+    if *is_rekeying {
+        let exposed = ask(handle, ListExposedHosts {}).await?;
+        settled.extend(handle.admission().expired_names().await);
+        settled.retain(|node| !exposed.contains(node));
+        missing.extend(exposed.into_iter().take(MAX_MISSING));
+    }
     let view = handle.view();
     missing.retain(|node| !settled.contains(node));
     // A client also leaves when its host shuts down, but a server only when it is removed.
     let is_removed = |m: &Member| m.record.role.is_server() && m.status == Status::Left;
     add_missing(&view, missing, |m| is_removed(m) || settled.contains(&name(m)));
     // The record names these beside the missing hosts, because `adopt -finish` cuts off both.
-    await_datacenters(handle).await?;
+    await_datacenters(handle, *is_rekeying).await?;
     if !missing.is_empty() || !handle.is_complete(&view) {
         return Err(Wait::Silently);
     }
@@ -266,24 +313,27 @@ async fn await_hosts(handle: &AgentHandle, missing: &mut BTreeSet<String>) -> Re
     for some in hosts.chunks(Announcer::MAX_BATCH) {
         check_ready(handle, some).await?;
     }
-    Ok(())
+    Ok(Adoption::SETTLE_TIME)
 }
 
 /// Fails while another datacenter reaches this one only with the former settings.
-async fn await_datacenters(handle: &AgentHandle) -> Result<(), Wait> {
+async fn await_datacenters(handle: &AgentHandle, is_rekeying: bool) -> Result<(), Wait> {
     let sites = datacenter::read(handle).await.ok_or(Wait::Silently)?.sites;
     // A datacenter that is down may have left the WAN pool, but no timer may lock it out.
     let mut names = Rotation::of(records::read(handle, Rotation::KEY).await?.as_ref()).datacenters;
     names.extend(handle.federation().datacenter_names().await);
+    names.extend(sites.keys().cloned());
     let own = handle.info.label.as_str().to_ascii_lowercase();
     let names = BTreeSet::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
-    let missing = names.into_iter().filter(|name| *name != own && !sites.contains_key(name));
+    let is_linked = |name: &String| sites.get(name).is_some_and(|site| !site.exposed);
+    let missing = names.into_iter().filter(|name| *name != own && !is_linked(name));
     let missing = Vec::from_iter(missing.take(MAX_NAMED));
     if missing.is_empty() {
         return Ok(());
     }
+    let verb = if is_rekeying { "Rekey" } else { "Adopt" };
     Err(Wait::Obstacle(format!(
-        "not linked with these datacenters yet: {}. Adopt each up to phase 2; then run 'quorate \
+        "not linked with these datacenters yet: {}. {verb} each up to phase 2; then run 'quorate \
          invite -datacenter=NAME' in the primary, and 'quorate join' on a server of each other one",
         missing.join(", ")
     )))
@@ -311,30 +361,29 @@ async fn check_ready(handle: &AgentHandle, hosts: &[Announcer]) -> Result<(), Wa
     Ok(())
 }
 
-/// Ends the phase `Closing` with a rotation of the gossip key. It is requested only under
-/// enforcement, where the new key does not travel under the old one.
-async fn replace_key(handle: &AgentHandle, next: &mut Adoption, entry: &Entry) -> Result<(), Wait> {
+/// Has the gossip key replaced, and in a rekeying the service CA. The rotation is requested only
+/// under enforcement, where the new key does not travel under the old one.
+async fn await_new_keys(handle: &AgentHandle, next: &Adoption, entry: &Entry) -> Readiness {
     let stored = records::read(handle, Rotation::KEY).await?;
     let mut rotation = Rotation::of(stored.as_ref());
-    let mut ops = Vec::new();
-    match next.rotation {
-        Some(request) if rotation.completed >= request => next.phase = Phase::Done,
-        Some(_) => return Err(rotation.obstacle.map_or(Wait::Silently, Wait::Obstacle)),
-        None if !handle.own_host().enforces_hosts() => {
+    let Some(request) = next.rotation else {
+        if !handle.own_host().enforces_hosts() {
             let why = "host policies are not enforced; run 'quorate hosts -enforce'";
-            return Err(Wait::Obstacle(why.into()));
+            return Err(if next.is_rekeying { Wait::Silently } else { Wait::Obstacle(why.into()) });
         }
-        None => {
-            rotation.request("");
-            ops.push(rotation.save(stored.as_ref()));
-            next.rotation = Some(rotation.requested);
-        }
+        rotation.request("");
+        let requested = Adoption { rotation: Some(rotation.requested), ..next.clone() };
+        let ops = vec![rotation.save(stored.as_ref()), requested.save(Some(entry))];
+        records::write_all(handle, ops).await?;
+        return Err(Wait::Silently);
+    };
+    if rotation.completed < request {
+        return Err(rotation.obstacle.map_or(Wait::Silently, Wait::Obstacle));
+    } else if !next.is_rekeying || handle.access().with_book(|acls| acls.roots().is_empty()) {
+        return Ok(Duration::ZERO);
     }
-    ops.push(next.save(Some(entry)));
-    if matches!(records::write_all(handle, ops).await, Ok(true)) && next.phase == Phase::Done {
-        tracing::info!("adoption: done");
-    }
-    Ok(())
+    ask(handle, EnsureCa {}).await?;
+    Ok(rekeying::renewal_time(handle))
 }
 
 /// What an unfinished adoption waits for, for `doctor`.

@@ -149,26 +149,41 @@ pub(super) async fn request_grant(
     Err(Rejection::Other(worst.unwrap_or_else(no_server)))
 }
 
+/// Asks the servers in turn, until one refuses the request, or gives a response that `read` takes.
+async fn ask_in_turn<T>(
+    trusted: (&Certificates, &str),
+    servers: &[String],
+    request: &EnrollRequest,
+    read: impl Fn(EnrollResponse) -> Option<T>,
+) -> Result<T, EnrollError> {
+    let mut worst = None;
+    for server in servers {
+        let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
+        let e = match call(trusted, server, request).await.map(|(response, _)| response) {
+            Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
+            Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
+            Ok(response) => match read(response) {
+                Some(answer) => return Ok(answer),
+                None => unfinished("it has answered something else".into()),
+            },
+            Err(e) => e,
+        };
+        worst = worst.max(Some(e));
+    }
+    Err(worst.unwrap_or_else(no_server))
+}
+
 /// Asks the servers in turn, until one issues this host's credential.
 pub(super) async fn request_credential(
     trusted: (&Certificates, &str),
     servers: &[String],
     request: CredentialRequest,
 ) -> Result<Issued, EnrollError> {
-    let request = EnrollRequest::Credential(Box::new(request));
-    let mut worst = None;
-    for server in servers {
-        let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
-        let e = match call(trusted, server, &request).await.map(|(response, _)| response) {
-            Ok(EnrollResponse::Issued(issued)) => return Ok(issued.0),
-            Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
-            Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
-            Ok(_) => unfinished("it has sent no credential".into()),
-            Err(e) => e,
-        };
-        worst = worst.max(Some(e));
-    }
-    Err(worst.unwrap_or_else(no_server))
+    let read = |response| match response {
+        EnrollResponse::Issued(issued) => Some(issued.0),
+        _ => None,
+    };
+    ask_in_turn(trusted, servers, &EnrollRequest::Credential(Box::new(request)), read).await
 }
 
 /// Asks the servers of the primary datacenter in turn, until one enrolls or confirms the datacenter
@@ -181,21 +196,12 @@ pub(super) async fn request_link(
 ) -> Result<Federation, EnrollError> {
     let request = SiteRequest { secret: link.secret.clone(), ..request };
     let request = EnrollRequest::Datacenter(Box::new(request));
-    let mut worst = None;
-    for server in servers {
-        let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
-        let e = match call(trusted, server, &request).await.map(|(response, _)| response) {
-            Ok(EnrollResponse::Federated(SiteGrant { sites, keys, servers })) => {
-                return Ok(Federation { sites, link: Some(Link { keys, servers, ..link }) });
-            }
-            Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
-            Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
-            Ok(_) => unfinished("it has answered something else".into()),
-            Err(e) => e,
-        };
-        worst = worst.max(Some(e));
-    }
-    Err(worst.unwrap_or_else(no_server))
+    let read = |response| match response {
+        EnrollResponse::Federated(grant) => Some(grant),
+        _ => None,
+    };
+    let SiteGrant { sites, keys, servers } = ask_in_turn(trusted, servers, &request, read).await?;
+    Ok(Federation { sites, link: Some(Link { keys, servers, ..link }) })
 }
 
 fn anybody() -> Result<Arc<Certificates>, EnrollError> {
@@ -312,16 +318,8 @@ impl Contact {
         installation: Option<&Installation>,
     ) -> Result<Admission, Rejection> {
         let (trusted, name) = self.trusting(cas).map_err(Rejection::Other)?;
-        let host = host.clone();
         let installation = installation.cloned();
-        let candidate = Candidate {
-            host,
-            installation,
-            cluster: None,
-            agent: None,
-            signs: true,
-            federates: true,
-        };
+        let candidate = Candidate { installation, ..Candidate::new(host.clone()) };
         request_grant((&trusted, &name), &self.servers, candidate).await
     }
 
@@ -351,19 +349,8 @@ impl Contact {
     pub async fn dry_run(&self, host: HostRequest) -> Result<(), EnrollError> {
         let (trusted, name) = self.trusting(&self.info.cas)?;
         let request = EnrollRequest::DryRun(Box::new(host));
-        let mut worst = None;
-        for server in &self.servers {
-            let unfinished = |why| EnrollError::Unfinished(server.clone(), why);
-            let e = match call((&trusted, &name), server, &request).await.map(|(r, _)| r) {
-                Ok(EnrollResponse::Admissible) => return Ok(()),
-                Ok(EnrollResponse::Failed(400..500, why)) => return Err(EnrollError::Refused(why)),
-                Ok(EnrollResponse::Failed(_, why)) => unfinished(why),
-                Ok(_) => unfinished("it has answered something else".into()),
-                Err(e) => e,
-            };
-            worst = worst.max(Some(e));
-        }
-        Err(worst.unwrap_or_else(no_server))
+        let read = |response| matches!(response, EnrollResponse::Admissible).then_some(());
+        ask_in_turn((&trusted, &name), &self.servers, &request, read).await
     }
 
     /// The TLS settings that accept only servers of `cas`, and the name of those servers.

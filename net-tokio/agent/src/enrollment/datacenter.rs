@@ -18,14 +18,18 @@ use quorate_catalog::{
 use quorate_certificates::tls::{Certificates, TlsSettings};
 use quorate_host::{fs, thread::spawn_blocking};
 use store::{
-    access::Caller,
+    access::{AclState, Caller},
     client::REQUEST_TIMEOUT,
-    manage::ops::{Federation, FollowPrimary, Link, SiteRequest},
+    manage::ops::{Adoption, Federation, FollowPrimary, Link, Phase, SiteRequest},
+    state::{Entry, Key},
 };
 use tokio::time::{Instant, sleep};
 
 use super::{EnrollError, POLL_INTERVAL, client};
-use crate::{eviction::records::leads, federation::Datacenters, handle::AgentHandle, keyring};
+use crate::{
+    eviction::records::leads, federation::Datacenters, handle::AgentHandle, keyring,
+    rpc::keys::FormerReach,
+};
 
 /// The file in the data directory in which `join` leaves the answer of the primary datacenter.
 pub const NEW_LINK: &str = "primary.json";
@@ -34,8 +38,12 @@ const MAX_LINK_BYTES: usize = 1 << 20;
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 /// A failure to ask the primary is reported once it has lasted this long.
 const GRACE: Duration = Duration::from_secs(10);
+/// Longest time for which clients of a server with a new link wait for it.
+const FIRST_LINK_TIMEOUT: Duration = Duration::from_secs(10);
 const LOST_LINK: &str = "this datacenter was restored, and has no link yet. Until then, write no \
     global token or intention here (to keep it alone, delete its 'Token of datacenter')";
+const VOID_LINK: &str = "the rekeying has ended the link; once the primary is in phase 2, too, run \
+    'quorate invite -datacenter=NAME' there, and 'quorate join' on a server here";
 
 /// Starts the task of an enrolled server, whose data directory is `dir`.
 pub fn follow_federation(handle: &AgentHandle, dir: PathBuf) -> Task {
@@ -52,6 +60,24 @@ pub fn follow_federation(handle: &AgentHandle, dir: PathBuf) -> Task {
     })
 }
 
+/// Waits for a limited time until a server that starts with a new link reaches its primary. Before
+/// the link is stored, it would take global tokens that replication then deletes.
+pub async fn until_linked(handle: &AgentHandle, dir: &Path) {
+    let path = dir.join(NEW_LINK);
+    if !spawn_blocking(move || fs::exists(path)).await.unwrap_or(false) {
+        return;
+    }
+    let reaches_primary = || {
+        let link = handle.federation().link.borrow();
+        let both = link.as_ref().zip(handle.datacenters());
+        both.is_some_and(|(link, wan)| !wan.addresses(&link.primary).is_empty())
+    };
+    let end = Instant::now() + FIRST_LINK_TIMEOUT;
+    while !reaches_primary() && Instant::now() < end {
+        sleep(POLL_INTERVAL / 10).await;
+    }
+}
+
 /// The records in this server's Raft log. `None` while it has no data.
 pub(super) async fn read(handle: &AgentHandle) -> Option<Federation> {
     let entries = handle.local_server().own_entries(Federation::PREFIX, true, REQUEST_TIMEOUT);
@@ -63,11 +89,13 @@ async fn follow_log(handle: &AgentHandle) {
     let mut applied = None;
     let mut _notice: Option<Arc<Notice>> = None;
     loop {
+        // The phase is read first, so records that count for the new CA are never older than it.
+        let is_exposed = has_exposed_records(handle).await;
         if let Some(records) = read(handle).await
-            && applied.as_ref() != Some(&records)
+            && applied.as_ref().is_none_or(|(old, was)| (old, *was) != (&records, is_exposed))
         {
-            apply(handle, records.clone()).await;
-            applied = Some(records);
+            apply(handle, records.clone(), is_exposed).await;
+            applied = Some((records, is_exposed));
         }
         let hold = || handle.history().notices.hold(Notice::about(PRIMARY_REFUSES, LOST_LINK));
         let is_restored =
@@ -77,13 +105,28 @@ async fn follow_log(handle: &AgentHandle) {
     }
 }
 
-async fn apply(handle: &AgentHandle, Federation { sites, link }: Federation) {
-    if let Some(tls) = handle.keys().tls()
+/// Whether this server has the new CA of a rekeying, and its Raft log the links from before.
+async fn has_exposed_records(handle: &AgentHandle) -> bool {
+    if handle.keys().exposed().is_none() {
+        return false;
+    }
+    let entries = handle.local_server().own_entries(Adoption::KEY, true, REQUEST_TIMEOUT).await;
+    let has_ended_links = |(_, entry): &(Key, Entry)| {
+        let adoption = Adoption::of(entry);
+        adoption.phase > Phase::Servers && handle.keys().takes_part_in(&adoption)
+    };
+    !entries.iter().flatten().any(has_ended_links)
+}
+
+async fn apply(handle: &AgentHandle, Federation { sites, link }: Federation, is_exposed: bool) {
+    let keys = handle.keys();
+    let trust = if is_exposed { keys.exposed() } else { keys.tls().map(|tls| &tls.certificates) };
+    if let Some(certificates) = trust
         && !sites.is_empty()
     {
-        let cas = sites.iter().map(|(name, site)| (name.as_str(), site.cas.as_str()));
+        let cas = sites.iter().map(|(name, site)| (name.as_str(), site.trusted_cas()));
         let primary = link.as_ref().map_or("", |link| &link.primary);
-        tls.certificates.trust_federation(cas.collect(), primary).await;
+        certificates.trust_federation(cas.collect(), primary).await;
     }
     let is_linked = link.is_some();
     handle.federation().link.send_replace(link);
@@ -156,13 +199,22 @@ async fn ask_primary(handle: &AgentHandle) {
 }
 
 async fn confirm(handle: &AgentHandle, link: Link) -> Result<(), EnrollError> {
+    if handle.keys().former_reach() == FormerReach::Servers {
+        // The former link must not vouch for the new CA of a rekeying.
+        return Ok(());
+    } else if link.is_void() {
+        return Err(EnrollError::Refused(VOID_LINK.into()));
+    }
     let (Some(tls), Some(own)) = (handle.keys().tls(), handle.admission().cluster_info().await)
     else {
         return Ok(());
     };
     let name = tls.server_name(&link.primary);
     let servers = servers_to_ask(handle, &link);
-    let request = SiteRequest { name: own.datacenter, cas: own.cas, ..SiteRequest::default() };
+    let access = handle.access();
+    let awaits_hosts = !access.is_confirmed() || access.with_book(AclState::is_rekeying);
+    let request =
+        SiteRequest { name: own.datacenter, cas: own.cas, awaits_hosts, ..SiteRequest::default() };
     let trusted = (&*tls.certificates, &*name);
     let mut told = client::request_link(trusted, &servers, link.clone(), request.clone()).await;
     if matches!(told, Err(EnrollError::Handshake(..)))

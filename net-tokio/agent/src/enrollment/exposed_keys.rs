@@ -48,14 +48,7 @@ pub(super) async fn drop_exposed(handle: AgentHandle, host: HostRequest, configu
         turn = (turn + 1) % servers.len();
         servers.rotate_left(turn);
         let cluster = lead::cluster(&handle.view());
-        let candidate = Candidate {
-            host: host.clone(),
-            installation: None,
-            cluster,
-            agent,
-            signs: true,
-            federates: true,
-        };
+        let candidate = Candidate { cluster, agent, ..Candidate::new(host.clone()) };
         let answer = client::request_grant((&tls.certificates, &name), &servers, candidate).await;
         if let Ok(admission) = answer {
             drop_missing(&handle, spare, &admission.grant.keys).await;

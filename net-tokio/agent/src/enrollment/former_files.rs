@@ -2,22 +2,31 @@
 //!
 //! `adopt` and `join` leave a [`Request`] there before they change the settings. A running agent
 //! restarts for it, and each start carries it out. Only a request gives a server its former trust,
-//! so neither a log entry nor a lost data directory brings that back.
+//! so neither a log entry nor a lost data directory brings that back. The same holds for the
+//! [`RekeyRequest`] of a host that is enrolled already.
 
 use std::{io, path::Path};
 
 use quorate_base::persist::{PersistError, read_file, replace_file};
 use quorate_certificates::tls::ISSUED;
 use quorate_host::fs;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use store::manage::ops::proof_of;
 
+use super::founding::FIRST_CA;
+pub use crate::acl::FormerTokens;
 use crate::rpc::keys::FormerReach;
 
 /// The file with the [`Request`].
 pub const REQUEST: &str = "adoption-request";
-/// The directory with [`REACH`], and with the certificates that the former CA has issued.
+/// The file with the [`RekeyRequest`].
+pub const REKEY_REQUEST: &str = "rekeying-request";
+/// The directory with [`REACH`], [`TOKENS`] and the certificates that the former CA has issued.
 pub const FORMER: &str = "former-trust";
 /// The file that says who may connect with the former settings. Without it, nobody may.
 const REACH: &str = "reach";
+/// The file with the [`FormerTokens`] of a server in a rekeying.
+const TOKENS: &str = "tokens";
 /// Maximum size of the file with the issued certificates.
 const MAX_CERTIFICATE_BYTES: usize = 4 << 20;
 
@@ -41,6 +50,24 @@ impl Request {
             Self::Abort => "abort\n",
         }
     }
+}
+
+/// What `rekey` and `join` want of the agent, once its settings have a new host token.
+#[derive(Serialize, Deserialize)]
+pub struct RekeyRequest {
+    /// The [`proof_of`] that token.
+    pub proof: String,
+    /// The tokens that the host has had so far.
+    pub former: FormerTokens,
+    /// Whether the host is one of the servers with which the rekeying begins.
+    pub is_first_server: bool,
+}
+
+store::shows!(RekeyRequest { is_first_server });
+
+/// Whether the data directory `dir` has a request that the agent has not carried out.
+pub fn has_request(dir: &Path) -> bool {
+    [REQUEST, REKEY_REQUEST].iter().any(|name| fs::exists(dir.join(name)))
 }
 
 fn has(path: &Path, text: &str) -> io::Result<bool> {
@@ -83,7 +110,7 @@ pub(super) fn save_reach(dir: &Path, reach: FormerReach) -> Result<(), PersistEr
         return replace_file(&former, REACH, text_of(reach).as_bytes(), false);
     }
     let remove = |name| unless_missing(fs::remove_file(former.join(name)));
-    let removed = remove(REACH).and_then(|()| remove(ISSUED));
+    let removed = [REACH, ISSUED, TOKENS].into_iter().try_for_each(remove);
     sync(&former);
     let _ = fs::remove_dir(&former);
     removed.map_err(|source| PersistError::Io { action: "remove", path: former, source })
@@ -125,4 +152,48 @@ pub fn prepare(dir: &Path, is_adopted: bool) -> Result<FormerReach, PersistError
     fs::remove_file(&path).map_err(failed)?;
     sync(dir);
     saved_reach(dir).map_err(failed)
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, PersistError> {
+    let damaged = |e| PersistError::Io { action: "read", path: path.into(), source: e };
+    let Some(bytes) = read_file(path, MAX_CERTIFICATE_BYTES)? else { return Ok(None) };
+    serde_json::from_slice(&bytes).map_err(|e| damaged(e.into()))
+}
+
+/// Like [`prepare`], for the [`RekeyRequest`] of an agent with this host token. Returns the former
+/// tokens if it has carried one out, or if this server is still in a rekeying.
+///
+/// # Errors
+/// Fails if a file cannot be read or changed.
+pub fn prepare_rekeying(
+    dir: &Path,
+    host_token: &str,
+) -> Result<Option<FormerTokens>, PersistError> {
+    let path = dir.join(REKEY_REQUEST);
+    let failed = |source| PersistError::Io { action: "carry out", path: path.clone(), source };
+    let [issued, former] = [dir.join(ISSUED), dir.join(FORMER)];
+    let mut tokens = None;
+    if let Some(request) = read_json::<RekeyRequest>(&path)?
+        && request.proof == proof_of(host_token)
+    {
+        if !request.is_first_server {
+            save_reach(dir, FormerReach::Nobody)?;
+            tokens = Some(request.former);
+        } else if saved_reach(dir).map_err(failed)? != FormerReach::Servers {
+            // Otherwise, the rekeying has begun anew, and the files are from before both attempts.
+            fs::create_dir_all(&former).map_err(failed)?;
+            unless_missing(fs::rename(&issued, former.join(ISSUED))).map_err(failed)?;
+            let json = serde_json::json!(request.former).to_string();
+            replace_file(&former, TOKENS, json.as_bytes(), true)?;
+            save_reach(dir, FormerReach::Servers)?;
+        }
+        // After `init -restore`, the leader would make this CA the first one again.
+        for leaked in [issued, dir.join(FIRST_CA)] {
+            unless_missing(fs::remove_file(leaked)).map_err(failed)?;
+        }
+        sync(dir);
+        fs::remove_file(&path).map_err(failed)?;
+        sync(dir);
+    }
+    Ok(tokens.or(read_json(&former.join(TOKENS))?))
 }

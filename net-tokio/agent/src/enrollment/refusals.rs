@@ -16,6 +16,7 @@ use quorate_core::{
     signed::{Reason, Refusal, Source, Subject},
 };
 use quorate_host::sync::Lock as _;
+use store::access::AclState;
 use tokio::time::sleep;
 
 use crate::{handle::AgentHandle, own_host::signing::Refused};
@@ -29,8 +30,8 @@ const MAX_NOTICES: usize = 16;
 const MAX_HIDDEN: usize = 64;
 
 /// The number of all refusals, and the current ones. Hidden services come from the catalog, where
-/// no other refusal can displace them.
-fn read(node: &mut Node, now: Instant) -> (u64, Vec<Refusal>) {
+/// no other refusal can displace them. Others count only from the time `after` on.
+fn read(node: &mut Node, now: Instant, after: Instant) -> (u64, Vec<Refusal>) {
     let objections = node.catalog().objections();
     let services =
         objections.filter(|(_, (subject, reason))| is_service(subject) || *reason == Reason::Quota);
@@ -44,17 +45,19 @@ fn read(node: &mut Node, now: Instant) -> (u64, Vec<Refusal>) {
         at: now,
     });
     let is_current = |one: &&Refusal| {
-        !is_service(&one.subject) && now.since(one.at) < REPORT_TIME && !is_replaced(node, one)
+        let is_recent = one.at >= after && now.since(one.at) < REPORT_TIME;
+        is_recent && !is_service(&one.subject) && !is_outdated_copy(node, one)
     };
     (node.refusal_count(), hidden.chain(node.refusals().filter(is_current).cloned()).collect())
 }
 
-/// Whether `refusal` is about this agent's own outdated copy of a host's records, and signed ones
-/// have arrived since. After a crash, the catalog on disk may date from before the host enrolled.
-fn is_replaced(node: &Node, refusal: &Refusal) -> bool {
-    let is_stored_copy = refusal.from.is_none() && refusal.subject == Subject::Records;
+/// Whether `refusal` is about this agent's own copy of a host's records. The catalog on disk may
+/// date from before a rekeying, or from before the host enrolled and sent signed ones.
+fn is_outdated_copy(node: &Node, refusal: &Refusal) -> bool {
     let is_signed = refusal.node.is_some_and(|owner| node.catalog().is_signed(owner));
-    is_stored_copy && refusal.reason == Reason::Unsigned && is_signed
+    let is_replaced =
+        refusal.subject == Subject::Records && refusal.reason == Reason::Unsigned && is_signed;
+    refusal.from.is_none() && (refusal.reason == Reason::Forged || is_replaced)
 }
 
 const fn is_service(subject: &Subject) -> bool {
@@ -112,6 +115,7 @@ pub(super) async fn report(handle: AgentHandle) {
     let mut senders = BTreeSet::new();
     let mut seen = BTreeMap::<Statement, Option<Arc<Notice>>>::new();
     let mut log = LogLimit::default();
+    let mut after = Instant::ZERO;
     let shared = &handle.own_host().signing.refused;
     loop {
         sleep(POLL_INTERVAL).await;
@@ -121,6 +125,13 @@ pub(super) async fn report(handle: AgentHandle) {
             shared.locked().recent.clear();
             continue;
         }
+        // Until the end of a rekeying, honest hosts that it has locked out still send what the
+        // former authority has signed.
+        if handle.access().with_book(AclState::replaces_keys) {
+            let Some(now) = handle.changes().jobs().run(|_, now| now).await else { return };
+            after = now;
+        }
+        let read = move |node: &mut Node, now| read(node, now, after);
         let Some((total, current)) = handle.changes().jobs().run(read).await else { return };
         let mut refused = Refused { total, recent: BTreeMap::new() };
         for refusal in in_turns(current) {

@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 const PREFIX: &str = "qrt1_";
+/// The bit for [`Invitation::is_rekeyed`].
+const REKEYED: u8 = 0x80;
 const CHECKSUM_BYTES: usize = 4;
 /// Five host names of the greatest length fit.
 const MAX_TOKEN_BYTES: usize = 2048;
@@ -27,6 +29,11 @@ pub struct Invitation {
     #[serde(skip)]
     #[doc(hidden)]
     pub adopts: Adopts,
+    /// Whether the cluster has replaced its CA in a rekeying, so that its hosts may lack the new
+    /// one. In the token, it is a bit in the byte of `adopts`.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub is_rekeyed: bool,
     /// The datacenter that it admits, in place of a host. In the token, the name follows `adopts`.
     #[serde(skip)]
     #[doc(hidden)]
@@ -66,6 +73,7 @@ impl Invitation {
             fingerprint: Sha256::digest(cas).into(),
             secret,
             adopts: Adopts::Nobody,
+            is_rekeyed: false,
             datacenter: None,
         }
     }
@@ -98,8 +106,9 @@ impl Invitation {
     /// The whole token.
     pub fn reveal(&self) -> String {
         let mut bytes = postcard::to_allocvec(self).unwrap_or_default();
-        if self.adopts != Adopts::Nobody || self.datacenter.is_some() {
-            bytes.push(self.adopts as u8);
+        let kind = self.adopts as u8 | if self.is_rekeyed { REKEYED } else { 0 };
+        if kind != 0 || self.datacenter.is_some() {
+            bytes.push(kind);
             bytes.extend(self.datacenter.iter().flat_map(|name| name.bytes()));
         }
         let checksum = Sha256::digest(&bytes);
@@ -121,8 +130,9 @@ impl FromStr for Invitation {
             let (fields, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
             let (mut read, rest) = postcard::take_from_bytes::<Self>(fields).ok()?;
             let mut kinds = [Adopts::Hosts, Adopts::FirstServers].into_iter();
-            read.adopts =
-                kinds.find(|kind| rest.first() == Some(&(*kind as u8))).unwrap_or_default();
+            let byte = rest.first().copied().unwrap_or(0);
+            read.adopts = kinds.find(|kind| byte & !REKEYED == *kind as u8).unwrap_or_default();
+            read.is_rekeyed = byte & REKEYED != 0;
             let name = rest.get(1..).filter(|name| !name.is_empty());
             read.datacenter = name.map(|name| String::from_utf8_lossy(name).into_owned());
             let has_servers = (1..=Self::MAX_SERVERS).contains(&read.servers.len());
@@ -146,8 +156,10 @@ mod tests {
     fn a_token_says_whom_it_admits() {
         for adopts in [Adopts::Nobody, Adopts::Hosts, Adopts::FirstServers] {
             let plain = Invitation::new(true, vec!["10.0.0.1:8300".into()], "CA", [7; 16]);
-            for datacenter in [None, Some("dc2".into())] {
-                let invitation = Invitation { adopts, datacenter, ..plain.clone() };
+            for (datacenter, is_rekeyed) in
+                [(None, false), (None, true), (Some("dc2".into()), false)]
+            {
+                let invitation = Invitation { adopts, is_rekeyed, datacenter, ..plain.clone() };
                 assert_eq!(invitation.reveal().parse(), Ok(invitation));
             }
         }

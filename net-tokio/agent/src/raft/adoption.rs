@@ -34,9 +34,10 @@ impl PhaseWatch {
             Phase::Closing | Phase::Done => (FormerReach::Nobody, "nobody"),
         };
         if keys.takes_part_in(&adoption) && keys.narrow_former(reach) {
+            let what = adoption.noun();
             tracing::info!(
                 %who,
-                "adoption: {who} may connect with the former settings from now on"
+                "{what}: {who} may connect with the former settings from now on"
             );
         }
     }

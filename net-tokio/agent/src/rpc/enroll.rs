@@ -71,6 +71,13 @@ pub struct Candidate {
     pub federates: bool,
 }
 
+impl Candidate {
+    /// A host of this version, of which nothing else is known.
+    pub(crate) const fn new(host: HostRequest) -> Self {
+        Self { host, installation: None, cluster: None, agent: None, signs: true, federates: true }
+    }
+}
+
 /// What `join` finds on a host that is set up.
 #[doc(hidden)]
 #[derive(Clone, Default, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use quorate_certificates::{issuer::Issuer, names::stable_server_name, tls::Certi
 use quorate_core::wire::Keyring;
 use store::{
     access::{Caller, HostProof},
-    manage::ops::{Adoption, AdoptionSecrets},
+    manage::ops::{Adoption, AdoptionSecrets, Phase},
 };
 use tokio::sync::watch;
 
@@ -103,17 +103,24 @@ impl Keys {
         *self.former_reach.borrow()
     }
 
+    /// During a rekeying, the certificates from the CA that has leaked.
+    pub(crate) fn exposed(&self) -> Option<&Arc<Certificates>> {
+        let former = self.former_tls.as_ref().filter(|former| former.is_enrolled)?;
+        (self.former_reach() != FormerReach::Nobody).then_some(&former.certificates)
+    }
+
     /// Whether another datacenter has not got this one's new CA in an adoption, and so knows only
-    /// the former TLS settings.
+    /// the former TLS settings. After a leak, those could belong to the thief.
     pub(crate) fn is_former_towards(&self, datacenter: &str) -> bool {
         self.former_reach() != FormerReach::Nobody
+            && self.exposed().is_none()
             && self.tls().is_none_or(|tls| !tls.certificates.is_federated(datacenter))
     }
 
     /// Whether this enrolled server takes part in `adoption`. In the first phase, its CA may be
-    /// that of an aborted one.
+    /// that of an aborted one, or the one that a rekeying replaces.
     pub(crate) fn takes_part_in(&self, adoption: &Adoption) -> bool {
-        if self.former_reach() > FormerReach::Servers {
+        if self.former_reach() > FormerReach::Servers && adoption.phase > Phase::Servers {
             return true;
         }
         let ca = self.issuer().and_then(|issuer| issuer.settings.authority.as_ref());

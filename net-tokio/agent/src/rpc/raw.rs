@@ -53,7 +53,27 @@ impl RawConnection {
         label: &Label,
         node: NodeId,
     ) -> io::Result<Self> {
-        let purpose = Purpose::Everything;
+        Self::open_for(Purpose::Everything, datacenter, to, keys, label, node).await
+    }
+
+    /// Like [`Self::open`], as an agent that shows no certificate, and wants one.
+    pub async fn open_as_applicant(
+        to: SocketAddr,
+        keys: &Keys,
+        label: &Label,
+        node: NodeId,
+    ) -> io::Result<Self> {
+        Self::open_for(Purpose::Certificate, label.as_str(), to, keys, label, node).await
+    }
+
+    async fn open_for(
+        purpose: Purpose,
+        datacenter: &str,
+        to: SocketAddr,
+        keys: &Keys,
+        label: &Label,
+        node: NodeId,
+    ) -> io::Result<Self> {
         let stream = TcpStream::connect(to).await?;
         let connection = link::open(stream, keys.tls(), datacenter, true, purpose).await?;
         let ring = keys.get();

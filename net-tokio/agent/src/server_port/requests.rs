@@ -69,10 +69,12 @@ pub(super) async fn respond(
             if store::limits::check_certificate_names(&application.names).is_err() {
                 return server::Response::NotLeader.into();
             }
-            // The gossip key is no secret during an adoption, so it gets nobody a certificate.
+            // The gossip key is no secret during an adoption, so it gets nobody a certificate. In a
+            // rekeying, the same goes for the former host tokens.
             let is_adopting = port.keys().former_reach() != FormerReach::Nobody;
             let lacks_token = |acls: &AclState| {
-                (is_adopting || acls.was_open().is_some()) && acls.host(&sender).is_none()
+                let needs_token = is_adopting || acls.was_open().is_some() || acls.was_rekeyed();
+                needs_token && !acls.has_secret_host_token(&sender)
             };
             if port.access.with_book(lacks_token) {
                 return server::Response::Busy.into();

@@ -12,7 +12,7 @@ use super::{
         NoticeKind, Report, Response, Survey, is_networked,
         subject::{
             ADOPTION_UNFINISHED, CERTIFICATE_EARLY, DATA_REMOVED, HOST_COPIED, KEY_EXPOSED,
-            NOT_ENFORCED, ROTATION_WAITING,
+            NOT_ENFORCED, REKEYING_UNFINISHED, ROTATION_WAITING, TOKENS_EXPOSED,
         },
     },
 };
@@ -196,7 +196,9 @@ pub(super) fn configuration(survey: &Survey, found: &mut Vec<Finding>) {
 /// Enforcement is off after an upgrade, and may have to stay off for older hosts.
 pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
     // An adoption turns enforcement on by itself, and refuses 'hosts -enforce' until then.
-    if survey.reports().any(|(_, report)| report.notes(ADOPTION_UNFINISHED)) {
+    let is_unfinished =
+        |report: &Report| report.notes(ADOPTION_UNFINISHED) || report.notes(REKEYING_UNFINISHED);
+    if survey.reports().any(|(_, report)| is_unfinished(report)) {
         return Vec::new();
     }
     let cause = "host policies are not enforced, so root on any client can announce any service";
@@ -225,6 +227,17 @@ fn security(m: &Member, report: &Report, found: &mut Vec<Finding>) {
         let cause = format!("the adoption of this cluster is not done: {state}");
         let fix = "run 'quorate join' on each missing host; 'quorate hosts' shows the progress";
         add(true, Finding::new(FindingId::AdoptionUnfinished, cause, fix));
+    }
+    for state in report.details(REKEYING_UNFINISHED) {
+        let cause = format!("the leaked secrets of this cluster are not replaced yet: {state}");
+        let fix = "run 'quorate join' on each missing host; 'quorate hosts' shows the progress";
+        add(true, Finding::new(FindingId::RekeyingUnfinished, cause, fix));
+    }
+    for tokens in report.details(TOKENS_EXPOSED) {
+        let cause = format!("whoever has the leaked secrets can still use {tokens}");
+        let fix = "give its program a copy from 'quorate acl token clone', and delete the token; \
+                   'quorate rekey -list' shows all";
+        add(true, Finding::new(FindingId::TokensExposed, cause, fix));
     }
     let is_networked = is_networked(m);
     let cause = "gossip is not encrypted, so every host that reaches it can join";

@@ -216,6 +216,7 @@ findings! {
     ProxyPort "proxy-port" Fault [];
     ProxyToken "proxy-token" Fault [RejoinIfEnrolled, StopsProxy, Causes(ProxyDown)];
     QuorumLost "quorum-lost" Fault [Absence];
+    RekeyingUnfinished "rekeying-unfinished" Advice [];
     ReloadFailed "reload-failed" Fault [];
     ReplicationFailed "replication-failed" Fault [];
     ReportWithheld "report-withheld" Advice [];
@@ -239,6 +240,7 @@ findings! {
     SnapshotsUnencrypted "snapshots-unencrypted" Advice [];
     SplitCluster "split-cluster" Fault [];
     TokenUnreadable "token-unreadable" Fault [];
+    TokensExposed "tokens-exposed" Fault [];
     UserUnknown "user-unknown" Fault [];
     VirtualIpsUnreachable "virtual-ips-unreachable" Fault [];
     VoterUnknown "voter-unknown" Fault [];

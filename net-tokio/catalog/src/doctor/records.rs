@@ -8,7 +8,10 @@ use super::{
     finding::Finding,
     id::{FindingId, Property},
     refused::unsigned_hosts,
-    report::{Survey, subject::HOST_REFUSED},
+    report::{
+        Survey,
+        subject::{ADOPTION_UNFINISHED, HOST_REFUSED},
+    },
 };
 use crate::view::Status;
 
@@ -107,7 +110,9 @@ pub(super) fn examine(survey: &Survey, hosts: &[HostSummary], found: &mut Vec<Fi
     }
     let names: BTreeSet<_> = hosts.iter().map(|host| &host.node).collect();
     for (m, report) in survey.reports() {
-        if report.is_enrolled && !names.contains(&m.record.name.as_str().to_ascii_lowercase()) {
+        // The first servers of an adoption get their records once all of them have joined.
+        let needs_record = report.is_enrolled && !report.notes(ADOPTION_UNFINISHED);
+        if needs_record && !names.contains(&m.record.name.as_str().to_ascii_lowercase()) {
             found.push(lacks("token").on(m));
         }
     }

@@ -176,6 +176,10 @@ pub mod subject {
     pub const ROTATION_WAITING: &str = FindingId::RotationWaiting.as_str();
     /// An adoption has begun, and is not done. The detail says what it waits for.
     pub const ADOPTION_UNFINISHED: &str = FindingId::AdoptionUnfinished.as_str();
+    /// The same for a rekeying.
+    pub const REKEYING_UNFINISHED: &str = FindingId::RekeyingUnfinished.as_str();
+    /// Tokens from before a rekeying still exist. The detail names one, or says how many more.
+    pub const TOKENS_EXPOSED: &str = FindingId::TokensExposed.as_str();
     /// The leader of a secondary datacenter cannot confirm its link with the primary datacenter.
     /// The notice's detail is the error, with the repair.
     pub const PRIMARY_REFUSES: &str = FindingId::PrimaryRefuses.as_str();

@@ -14,9 +14,12 @@ use quorate_certificates::{issuer::now, tls::issued_authorities};
 use quorate_core::Role;
 use quorate_host::random;
 use serde_json::Value;
-use store::manage::{
-    InvitationTerms,
-    ops::{CreateInvitation, InviteDatacenter, Refusal, RequestRotation},
+use store::{
+    access::AclState,
+    manage::{
+        InvitationTerms,
+        ops::{CreateInvitation, InviteDatacenter, Refusal, RequestRotation},
+    },
 };
 
 use crate::{body, call::Call, error::ApiError, forward, reply::Reply};
@@ -100,7 +103,12 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     };
     let info = store.cluster_info().await.ok_or_else(unsupported)?;
     if store.keys().former_reach() == FormerReach::Servers {
-        let why = "the adoption still waits for servers; 'quorate adopt' prints their invitation";
+        let why = match handle.access().with_book(AclState::is_rekeying) {
+            true => "the rekeying still waits for servers; 'quorate rekey' prints their invitation",
+            false => {
+                "the adoption still waits for servers; 'quorate adopt' prints their invitation"
+            }
+        };
         return Err(ApiError::Parameter(why.into()));
     }
     if terms.is_server && handle.access().awaits_link() {
@@ -137,6 +145,7 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         if handle.access().with_book(|acls| acls.was_open().is_some()) {
             invitation.adopts = Adopts::Hosts;
         }
+        invitation.is_rekeyed = handle.access().with_book(AclState::was_rekeyed);
         store.run(call.caller, create).await?
     };
     let mut created = match created {

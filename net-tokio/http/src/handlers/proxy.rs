@@ -6,6 +6,7 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use hyper::body::Bytes;
 use quorate_agent::{
+    enrollment::has_pending_tokens,
     handle::AgentHandle,
     proxy_config::{self as feed, News, Wanted},
 };
@@ -24,8 +25,10 @@ use tokio::{sync::mpsc, time::timeout};
 
 use crate::{call::Call, error::ApiError, reply::Reply};
 
-fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
+fn lines<T: Serialize + Send + Sync + 'static>(handle: &AgentHandle, mut news: News<T>) -> Reply {
     let (parts, body) = mpsc::channel(1);
+    let handle = handle.clone();
+    let may_have_stand_in = has_pending_tokens(&handle);
     task::spawn(async move {
         let mut known = Value::Null;
         loop {
@@ -33,6 +36,10 @@ fn lines<T: Serialize + Send + Sync + 'static>(mut news: News<T>) -> Reply {
                 () = parts.closed() => return,
                 next = timeout(HEARTBEAT, news.recv()) => next,
             };
+            // That caller will lose its permissions. The proxy connects again, as its host.
+            if may_have_stand_in && !has_pending_tokens(&handle) {
+                return;
+            }
             let line = match next {
                 Ok(None) => return,
                 Ok(Some(Ok(state))) => {
@@ -59,14 +66,14 @@ pub(crate) async fn setup(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     let wanted = given("id").map(Wanted::Sidecar).or_else(|| given("service").map(Wanted::Service));
     let wanted =
         wanted.ok_or_else(|| ApiError::Parameter("set one of 'id' and 'service'".into()))?;
-    Ok(lines(feed::full_setup(handle, call.caller, wanted)))
+    Ok(lines(handle, feed::full_setup(handle, call.caller, wanted)))
 }
 
 /// `PUT /v1/quorate/proxy/host/{port}`.
 pub(crate) async fn host(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply, ApiError> {
     let port = call.param.parse().ok().filter(|port| *port > 0);
     let port = port.ok_or_else(|| ApiError::Parameter("the port must be 1 to 65535".into()))?;
-    Ok(lines(feed::full_setup(handle, call.caller, Wanted::Host(port))))
+    Ok(lines(handle, feed::full_setup(handle, call.caller, Wanted::Host(port))))
 }
 
 /// `GET /v1/quorate/proxy/reach/{service}`.
@@ -79,7 +86,7 @@ pub(crate) async fn reach(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply
     if !to.is_query && to.name.parse::<Ipv4Addr>().is_err() {
         call.who().check(Kind::Service, &to.name, Access::Read)?;
     }
-    Ok(lines(feed::reach(handle, call.caller, to)))
+    Ok(lines(handle, feed::reach(handle, call.caller, to)))
 }
 
 /// `GET /v1/quorate/revoked`: the hosts whose service certificates this datacenter has revoked, or

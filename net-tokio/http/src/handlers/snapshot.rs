@@ -16,7 +16,7 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use quorate_agent::{
-    enrollment::awaits_clients,
+    enrollment::{awaits_clients, precedes_end_of_rekeying},
     external::{Replacement, WriteError, reconcile},
     handle::AgentHandle,
     migration::ask_leader,
@@ -235,18 +235,22 @@ async fn replace(
     let (read, mut notes) = unpacking.await.map_err(ApiError::internal)??;
     // If receiving, unpacking or writing fails, the other two may fail as a result, so report the
     // original cause.
-    match (written?, read) {
-        (Outcome::Done, Ok(_)) => {}
+    let index = match (written?, read) {
+        (Outcome::Done, Ok(index)) => index,
         (Outcome::Done, Err(e)) => {
             return fed.and(Err(ApiError::Body(format!("invalid snapshot: {e}"))));
         }
         _ => return Err(refusal(&handle).await),
-    }
+    };
     handle.access().catch_up().await;
     for note in &notes {
         tracing::warn!(note, "snapshot of Consul: {note}");
     }
-    if log.is_unrelated {
+    let was_rekeyed = handle.access().with_book(store::access::AclState::was_rekeyed);
+    if was_rekeyed && (log.is_unrelated || precedes_end_of_rekeying(&handle, index).await) {
+        tracing::warn!("snapshot from before a rekeying: its secrets are not restored");
+        notes.push(archive::BEFORE_REKEYING.to_owned());
+    } else if log.is_unrelated {
         tracing::warn!("snapshot of another cluster: its hosts and agent CAs are not restored");
         notes.push(archive::UNRELATED.to_owned());
     }

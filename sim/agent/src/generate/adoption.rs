@@ -1,4 +1,4 @@
-//! Scenarios in which an operator adopts a running cluster.
+//! Scenarios in which an operator adopts a running cluster, or rekeys one.
 
 use crate::{
     random::Random,
@@ -19,6 +19,17 @@ pub const ADOPTION_GOALS: &[&str] = &[
     "adoption-allows",
     "adoption-secret",
     "adoption-closed",
+];
+
+/// What the scenarios with the feature `rekeying` add to that.
+pub const REKEYING_GOALS: &[&str] = &[
+    "raid",
+    "rewind",
+    "rekeying-thief",
+    "rekeying-secret",
+    "rekeying-closed",
+    "rekeying-tokens",
+    "rekeying-restore",
 ];
 
 const CLUSTERS: [&[&str]; 3] = [&["keyless"], &["acl", "tls"], &["acl", "own-ca"]];
@@ -55,6 +66,12 @@ impl Plan {
         self.add(pause, kind, host, number as i64);
         if self.random.percent(self.fault_percent) {
             self.fault();
+        }
+        if self.scenario.has("rekeying") && self.random.percent(25) {
+            self.add(1000, Kind::Raid, 0, 0);
+        }
+        if self.scenario.has("rekeying") && self.random.percent(self.fault_percent / 6) {
+            self.add(10_000, Kind::Rewind, 0, 0);
         }
     }
 
@@ -126,5 +143,54 @@ pub(super) fn generate(seed: u64, is_dense: bool) -> Scenario {
         }
         plan.command(Kind::Enroll, late);
     }
+    plan.scenario
+}
+
+/// Of three consecutive seeds, one has no faults. In the others, a client is late: the operator
+/// waits for it in one, and locks it out in the other.
+pub(super) fn generate_rekeying(seed: u64, is_dense: bool) -> Scenario {
+    let mut random = Random::new(seed, "rekeying");
+    let servers = random.pick(&[1, 3, 3, 3]);
+    let clients = random.pick(&[2, 2, 3]);
+    let mut features = vec!["rekeying"];
+    features.extend(random.subset(&["mesh"], 35));
+    let fault_percent = if is_dense { 100 } else { random.pick(&[20, 60]) };
+    let is_calm = seed % 3 == 2;
+    let fault_percent = if is_calm { 0 } else { fault_percent };
+    let scenario = Scenario { servers, clients, seed, features, steps: Vec::new() };
+    let mut plan = Plan { random, scenario, fault_percent, at_ms: 0 };
+    let mut order = plan.shuffled(servers..servers + clients);
+    let late = order.pop_if(|_| !is_calm);
+    if let Some(late) = late
+        && plan.random.percent(40)
+    {
+        plan.add(3000, Kind::Poweroff, late, 0);
+    }
+    let servers = plan.shuffled(0..servers);
+    plan.begin(&servers);
+    order.into_iter().for_each(|client| plan.command(Kind::Enroll, client));
+    let Some(late) = late else { return plan.scenario };
+    if plan.random.percent(60) {
+        plan.add(3000, Kind::Poweroff, late, 0);
+    }
+    if plan.random.percent(25) {
+        plan.add(10_000, Kind::Age, 0, 170);
+    }
+    if seed.is_multiple_of(3) {
+        plan.add(10_000, Kind::LockOut, 0, 0);
+        if plan.random.percent(30) {
+            plan.add(10_000, Kind::Rewind, 0, 0);
+        }
+    }
+    if plan.random.percent(fault_percent) {
+        plan.fault();
+    }
+    if plan.random.percent(70) {
+        plan.add(3000, Kind::Raid, 0, 0);
+    }
+    if plan.random.percent(50) {
+        plan.add(10_000, Kind::Restart, late, 0);
+    }
+    plan.command(Kind::Enroll, late);
     plan.scenario
 }

@@ -1,6 +1,6 @@
 //! The named sets of features that a generated scenario can have.
 
-use super::{ADOPTION_GOALS, DATACENTER_GOALS, STRESS_GOALS, evictions};
+use super::{ADOPTION_GOALS, DATACENTER_GOALS, REKEYING_GOALS, STRESS_GOALS, evictions};
 
 /// Selects the features of generated scenarios. Any seed works with any profile.
 ///
@@ -28,6 +28,9 @@ pub enum Profile {
     /// An operator links two or three secure datacenters by invitation. Five consecutive seeds have
     /// a partition, a removal, a dishonest client, a refused host and a snapshot.
     Datacenters,
+    /// An operator replaces all secrets, while a thief uses a copy of a server's disk. Three
+    /// consecutive seeds have a host that is locked out, one that is awaited, and no fault.
+    Rekeying,
 }
 
 /// The first seed that has [`Profile::Operations`] if the caller names no profile.
@@ -57,6 +60,7 @@ impl Profile {
             }
             Self::Evictions => Some(evictions::GOALS.into()),
             Self::Adoption => Some(ADOPTION_GOALS.into()),
+            Self::Rekeying => Some([REKEYING_GOALS, &["lock-out", "adoption-unnoticed"]].concat()),
             Self::Datacenters => Some(DATACENTER_GOALS.into()),
         }
     }

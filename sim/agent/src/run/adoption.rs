@@ -5,10 +5,14 @@
 //! adoption after the last step.
 //!
 //! - `audit` checks the adopted cluster.
+//! - `rekeying` turns it into a rekeying, whose `thief` collects `loot`.
 //! - `shell` repeats commands.
 
 mod audit;
+mod loot;
+mod rekeying;
 mod shell;
+mod thief;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,18 +23,20 @@ use std::{
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use serde_json::Value;
 
-use super::{World, procedures::SETTINGS, shell::Interruption};
+use super::{Program, World, procedures::SETTINGS, shell::Interruption};
 use crate::{
-    cluster::{MANAGEMENT, TLS_FILES},
+    cluster::{DATA_DIR, MANAGEMENT, TLS_FILES},
     disk::Disk,
     lock,
     network::Wiretap,
     scenario::{Kind, Step},
 };
+use rekeying::Rekeying;
 
 /// Time in which a command must succeed, or a phase must end, once the servers have no faults.
 const PATIENCE: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+const HOST_TOKEN: &str = "/etc/quorate.d/cluster/host-token";
 const MANAGEMENT_TOKEN: &str = "/etc/quorate.d/cluster/management-token";
 /// The phases in which all servers have joined.
 const LATER_PHASES: &[&str] = &["clients", "closing", "done"];
@@ -54,12 +60,13 @@ pub(super) struct Adoption {
     restarting: BTreeMap<usize, usize>,
     /// The node ID of each host before the adoption, and the session that holds its lock.
     before: Vec<[String; 2]>,
+    rekeying: Rekeying,
 }
 
 /// Whether a step of the adoption must go unnoticed by applications.
 pub(super) fn is_gentle(step: Step) -> bool {
     let keeps_power = matches!(Interruption::of(step.number), None | Some(Interruption::Kill(_)));
-    matches!(step.kind, Kind::Adopt | Kind::Enroll | Kind::Abandon) && keeps_power
+    matches!(step.kind, Kind::Adopt | Kind::Enroll | Kind::Abandon | Kind::Raid) && keeps_power
 }
 
 impl Adoption {
@@ -98,21 +105,26 @@ impl World {
     /// Notes what must stay, and begins to listen to the network.
     pub(super) fn prepare_adoption(&mut self) -> Option<()> {
         self.open_shell();
+        if self.scenario.has("rekeying") {
+            self.note_identities()?;
+            return self.prepare_rekeying();
+        }
         lock(&self.network).wiretap = Some(Wiretap::default());
         self.note_identities()
     }
 
     /// Follows the agents that restart within their process, and checks that no application is
-    /// denied anything in a cluster that has had no ACLs. Called once per tick.
+    /// denied anything in a rekeying, or in a cluster that has had no ACLs. Called once per tick.
     pub(super) fn watch_adoption(&mut self) {
         let denied = std::mem::take(&mut lock(&self.network).denied);
         if self.shell.is_none() || !self.scenario.has("adopt") {
             return;
         }
         let now = self.now();
+        let may_deny = self.scenario.has("acl") && !self.scenario.has("rekeying");
         let mut checks = lock(&self.checks);
         for (host, request) in denied {
-            let holds = self.scenario.has("acl") || self.adoption.is_locked_out(host);
+            let holds = may_deny || self.adoption.is_locked_out(host);
             checks.check("adoption-allows", holds, || format!("n{} denies {request}", host + 1));
         }
         let announced = std::mem::take(&mut checks.restarts);
@@ -145,9 +157,15 @@ impl World {
         (0..self.scenario.servers).all(|server| self.adoption.joined.contains(&server))
     }
 
-    /// The flag that the operator's commands need. Without ACLs, the operator has no token.
+    /// The flag that the operator's commands need. Without ACLs, the operator has no token, and on
+    /// an enrolled server the commands find one.
     fn token_flag(&self) -> String {
-        if self.scenario.has("acl") { format!(" -token={MANAGEMENT}") } else { String::new() }
+        let needs_token = self.scenario.has("acl") && !self.scenario.has("rekeying");
+        if needs_token { format!(" -token={MANAGEMENT}") } else { String::new() }
+    }
+
+    fn command(&self) -> &'static str {
+        if self.scenario.has("rekeying") { "rekey" } else { "adopt" }
     }
 
     fn some_server(&mut self) -> usize {
@@ -187,7 +205,11 @@ impl World {
             || self.adoption.joined.len() == self.scenario.primary();
         self.demand("adoption-lock-out", may_close || record["Phase"] == "clients", || {
             format!("the leader does not wait for all hosts: {record}")
-        })
+        })?;
+        if self.scenario.has("rekeying") {
+            self.note_second_phase()?;
+        }
+        Some(())
     }
 
     /// The step `adopt`. On a server that has joined, the command prints the invitation again.
@@ -197,12 +219,24 @@ impl World {
             return Some(());
         }
         self.start(host);
-        let line = format!("adopt -yes{}", self.token_flag());
+        let line = format!("{} -yes{}", self.command(), self.token_flag());
         let output = self.insist_on(host, &line, interruption)?;
         self.adoption.joined.insert(host);
         self.adoption.server_invitation = invitation_in(&output);
         let holds = self.have_servers_joined() || self.adoption.server_invitation.is_some();
         self.demand("adoption-command", holds, || format!("no invitation in: {output}"))
+    }
+
+    /// Whether a client would need a server to learn of the rekeying, and none runs.
+    pub(super) fn misses_rekeying(&self, host: usize) -> bool {
+        let joined = &self.adoption.joined;
+        let is_down = |server: &Program| server.process.borrow().is_none();
+        let has_heard = |saved: String| saved.contains("is_paused");
+        self.scenario.has("rekeying")
+            && !joined.is_empty()
+            && !joined.contains(&host)
+            && self.programs[..self.scenario.servers].iter().all(is_down)
+            && !self.text_of(host, &format!("{DATA_DIR}/access.json")).is_some_and(has_heard)
     }
 
     /// The step `enroll`.
@@ -246,7 +280,7 @@ impl World {
 
     /// The step `abandon`.
     pub(super) fn abandon(&mut self, interruption: i64) -> Option<()> {
-        if self.have_servers_joined() {
+        if self.have_servers_joined() || self.scenario.has("rekeying") {
             return Some(());
         }
         let line = format!("adopt -abort{}", self.token_flag());
@@ -272,7 +306,7 @@ impl World {
         self.start(server);
         self.adoption.named.clone_from(&missing);
         self.adoption.locked_out.clone_from(&missing);
-        let output = self.insist_on(server, "adopt -finish -yes", 0)?;
+        let output = self.insist_on(server, &format!("{} -finish -yes", self.command()), 0)?;
         let named =
             output.lines().rfind(|line| line.contains("are locked out")).unwrap_or_default();
         let is_named = |host: &usize| named.contains(&format!(" {}", self.machines[*host].name));

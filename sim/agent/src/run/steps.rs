@@ -129,6 +129,8 @@ impl World {
             Kind::Enroll => self.enroll(host, number)?,
             Kind::Abandon => self.abandon(number)?,
             Kind::LockOut => self.lock_out()?,
+            Kind::Rewind => self.rewind()?,
+            Kind::Raid => self.raid()?,
             Kind::Toggle => self.toggle(host),
             Kind::Register => self.operate(|_| async move { user.register(number).await }),
             Kind::Settle => self.recover()?,

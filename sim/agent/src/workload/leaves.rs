@@ -138,7 +138,9 @@ impl User {
         let has_it =
             started_at.is_some_and(|at| at < old.seen_at || old.is_saved && at + TIMEOUT < began);
         let is_fresh = self.wall_clock() + HALF_LIFE + Duration::from_secs(3600) < old.end;
-        let is_same_ca = !self.has_had(Kind::RotateCa) && !self.has_had(Kind::Clock);
+        let is_same_ca = !self.has_had(Kind::RotateCa)
+            && !self.has_had(Kind::Clock)
+            && !self.scenario.has("rekeying");
         let is_due = has_it && is_fresh && is_same_ca && self.keeps_files(host);
         if is_due && response.err() != Some(&Silence::Closed) {
             self.check_in(epoch, "leaf-kept", pem == Some(&old.pem), || {

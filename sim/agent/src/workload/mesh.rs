@@ -267,6 +267,8 @@ impl Round<'_> {
             is_token_free = self.set_token(true, Some("cache"), random).await;
             is_token_free &= self.set_token(false, Some("cache"), random).await;
         }
+        // A rekeying must find the token that the thief has seen.
+        is_token_free &= !self.user.scenario.has("rekeying");
         let mut are_intentions_free = self.set_entry([Some(true), None], random).await;
         for pair in 2..PAIRS.len() {
             are_intentions_free &= self.set_intention(pair, None, random).await;
@@ -386,7 +388,9 @@ impl Round<'_> {
 
     /// Whether nothing has happened that may end connections to an instance.
     fn is_undisturbed(&self, instance: usize) -> bool {
-        self.user.has_had_only(&[self.source, instance], &GENTLE)
+        // The operator of a rekeying restarts the proxies.
+        !self.user.scenario.has("rekeying")
+            && self.user.has_had_only(&[self.source, instance], &GENTLE)
     }
 
     /// Whether a sidecar's health check has run since its proxy began to listen. If the agent and

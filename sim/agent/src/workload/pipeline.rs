@@ -11,7 +11,12 @@ use tokio::{
 };
 
 use super::User;
-use crate::{client::Response, cluster::MANAGEMENT, lock, socket::Stack};
+use crate::{
+    client::{Response, token_for},
+    cluster::MANAGEMENT,
+    lock,
+    socket::Stack,
+};
 
 const HTTP_PORT: u16 = 8500;
 /// Time after which a client gives up on a change, and repeats it at another agent.
@@ -120,6 +125,7 @@ impl User {
         let mut text = String::new();
         for Request { line, token, body } in requests {
             let length = body.len();
+            let token = token_for(&self.machine.stack, line, token);
             // Writing to a string cannot fail.
             let _ = write!(
                 text,

@@ -66,7 +66,12 @@ impl User {
     /// intervened. `calm` is the time since which the cluster has had no fault.
     async fn transfer_leadership(&self, client: &Client, calm: Duration, old: &Value) {
         self.checks().leader = None;
-        let result = client.ask("POST /v1/operator/raft/transfer-leader", "").await.map(drop);
+        let line = "POST /v1/operator/raft/transfer-leader";
+        let result = client.ask(line, "").await.map(drop);
+        if client.may_be_outdated(line) && result.as_ref().is_err_and(|why| why.contains(": 403 "))
+        {
+            return;
+        }
         let now = self.now();
         self.checks().transferred_at = now;
         sleep(ANNOUNCEMENT_TIME).await;

@@ -15,12 +15,9 @@ impl AclState {
     /// The permissions of the enrolled host that has sent a request. Their accessor is the host's
     /// ID. `None` unless the agent has shown a host token that exists and is not revoked.
     pub fn host(&self, sender: &Sender) -> Option<Who> {
-        let hash = &sender.proof()?.hash;
-        if self.revoked.has_hash(hash) {
-            return None;
-        }
+        let accessor = self.accessor_for(&sender.proof()?.hash)?;
         // The time does not matter, because host tokens do not expire.
-        self.owner(self.secrets.get(hash)?, 0).filter(Who::is_host).map(Who::unobserved)
+        self.owner(accessor, 0).filter(Who::is_host).map(Who::unobserved)
     }
 
     /// Whether `sender` is an enrolled host. A host stays enrolled, and a member of the gossip
@@ -33,6 +30,7 @@ impl AclState {
             || revoked.any(|(id, one)| {
                 one.hash == proof.hash
                     && one.reason == Reason::Deleted
+                    && !one.is_exposed
                     && self.policies.contains_key(id)
             })
     }
@@ -54,7 +52,12 @@ impl AclState {
     /// Like [`Self::enforces_hosts`], but `None` until `init` or an operator has set the switch.
     #[doc(hidden)]
     pub fn enforcement(&self) -> Option<bool> {
-        self.enforcement.map(|settings| settings.is_enforced)
+        self.enforcement.map(|settings| settings.is_enforced || settings.is_paused)
+    }
+
+    /// Whether agents refuse gossip that its host may not send.
+    pub(crate) fn checks_gossip(&self) -> bool {
+        self.enforcement.is_some_and(|settings| settings.is_enforced)
     }
 
     /// Whether `sender` is limited to what its host may do: it is a client, and the cluster

@@ -20,7 +20,7 @@ impl AclState {
     /// What a gossip node needs to check the credentials of `authority`.
     #[doc(hidden)]
     pub fn verifier(&self, authority: PublicKey) -> Verifier {
-        let mut verifier = Verifier::new(authority, self.enforces_hosts());
+        let mut verifier = Verifier::new(authority, self.checks_gossip());
         verifier.floor = self.serial_floor();
         verifier.revoked.extend(self.revoked.removed_tags());
         for BoundHost { binding, .. } in self.bindings.values() {
@@ -107,9 +107,14 @@ impl AclState {
 
     /// Whether the token with this accessor exists, and may not write `service`.
     pub(crate) fn forbids(&self, accessor: &str, service: &str) -> bool {
-        let Some(token) = self.tokens.get(accessor) else { return false };
-        let access = self.rights(token).rules.of(Kind::Service, service);
-        !access.map_or(self.allows_by_default(), |access| access == Access::Write)
+        let access = self.service_rule(accessor, service);
+        let allows = access.map_or(self.allows_by_default(), |access| access == Access::Write);
+        self.has_token(accessor) && !allows
+    }
+
+    /// What the rules of the token with this accessor say about `service`.
+    pub(crate) fn service_rule(&self, accessor: &str, service: &str) -> Option<Access> {
+        self.rights(self.tokens.get(accessor)?).rules.of(Kind::Service, service)
     }
 
     /// Whether a token has one of these IDs, or links to a policy or role that has.

@@ -91,12 +91,16 @@ pub(super) fn admit(
     let terms = InvitationTerms { uses: Some(1), ..InvitationTerms::default() };
     let mut admission = Admission { transition, terms, redemption: None };
     if transition == Transition::Confirm {
+        if host.invitation.is_some() && cx.acls.is_exposed_host(&name.record.accessor) {
+            // An attempt from before a rekeying has left these secrets behind.
+            return Err(Rejection::Removed.answer(&host.node));
+        }
         // `join` reports a policy that blocks the host. But a request with an invitation repeats
         // an enrollment, and must succeed so that the host puts its new secrets in place.
         if evidence.proof.is_some() && host.invitation.is_none() {
             check_token(cx, &name.record, None)?;
         }
-    } else if identity.applicant != Applicant::Founder {
+    } else if identity.applicant != Applicant::Founder && !evidence.has_ca {
         let (terms, redemption) = redeem(cx, identity, host)?;
         if let Some(owner) = protected_owner(cx, name, identity.applicant, evidence, &terms) {
             return Err(conflict(format!("the node name {} belongs to {owner}", host.node)));

@@ -1,4 +1,5 @@
-//! The adoption of a running cluster, whose hosts were set up by hand or have moved from Consul.
+//! The adoption of a running cluster, whose hosts were set up by hand or have moved from Consul. A
+//! rekeying is the adoption of a cluster that is secure already, and whose secrets have leaked.
 //!
 //! Invariant: no new secret enters the Raft log in the phase [`Phase::Servers`], because whoever
 //! has the former secrets can still read the log then. The phases only advance.
@@ -17,6 +18,7 @@ use super::{
     enforcement,
     issue::authority_from,
     registry::{is_agent_ca, records},
+    rekeying,
 };
 use crate::{
     access::{
@@ -29,11 +31,7 @@ use crate::{
         operation::{Handled, commit},
         request::{Manage, Managed, PlanContext, Planned, answer, content, delete, done, put},
     },
-    state::{
-        AGENT_CAS, Entry, Key, Op, SessionId, State, Verb,
-        own::{FEDERATION_LINK, SWITCH},
-        set,
-    },
+    state::{AGENT_CAS, Entry, Key, Op, SessionId, State, Verb, own::SWITCH, set},
 };
 
 /// How far an adoption has come.
@@ -60,6 +58,9 @@ pub struct Adoption {
     /// The fingerprint of the new agent CA.
     #[serde(rename = "CA")]
     pub ca: String,
+    /// Whether the hosts were enrolled before, and all their secrets count as stolen.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rekeying: bool,
     /// The node IDs of the servers that have reported the new CA.
     pub joined: BTreeSet<String>,
     /// The names, in lower case, of the servers that the first phase needs. As in `missing`, a name
@@ -100,8 +101,19 @@ impl Adoption {
         content(entry)
     }
 
-    fn read(state: &State) -> Option<Self> {
+    pub(in crate::manage) fn read(state: &State) -> Option<Self> {
         state.own().get(Self::KEY).map(Self::of)
+    }
+
+    /// What people call it.
+    pub const fn noun(&self) -> &'static str {
+        if self.is_rekeying { "rekeying" } else { "adoption" }
+    }
+
+    /// The record for the beginning of `phase`.
+    fn entering(self, phase: Phase) -> Self {
+        let missing = if phase == Phase::Clients { self.missing } else { BTreeSet::new() };
+        Self { phase, ca: self.ca, is_rekeying: self.is_rekeying, missing, ..Self::default() }
     }
 
     /// Whether an adoption is in its first phase.
@@ -192,14 +204,19 @@ pub(in crate::manage) fn show(cx: &PlanContext<'_>) -> Planned {
     answer(&json!(Adoption::read(cx.state)))
 }
 
-/// Begins an adoption with the CA that has the fingerprint `ca`. Repeating that changes nothing.
-pub(in crate::manage) fn begin(cx: &PlanContext<'_>, ca: &str) -> Planned {
+fn check_fingerprint(ca: &str) -> Result<(), Managed> {
     if ca.len() != 32 || !ca.bytes().all(|b| b.is_ascii_hexdigit()) {
         return Err(Managed::wrong("the fingerprint of the CA must have 32 hexadecimal digits"));
     }
+    Ok(())
+}
+
+/// Begins an adoption with the CA that has the fingerprint `ca`. Repeating that changes nothing.
+pub(in crate::manage) fn begin(cx: &PlanContext<'_>, ca: &str) -> Planned {
+    check_fingerprint(ca)?;
     let why = match Adoption::read(cx.state) {
         Some(begun) if begun.ca == ca => return done(Vec::new()),
-        Some(Adoption { phase: Phase::Servers, .. }) => {
+        Some(Adoption { phase: Phase::Servers, is_rekeying: false, .. }) => {
             "another server has begun an adoption; run 'quorate adopt' there to get the invitation \
              for this one, or run 'quorate adopt -abort'"
         }
@@ -213,10 +230,35 @@ pub(in crate::manage) fn begin(cx: &PlanContext<'_>, ca: &str) -> Planned {
     Err(conflict(why.into()))
 }
 
+/// Like [`begin`], for a rekeying. It takes the place of one in its first phase, whose CA may be
+/// lost with its server.
+pub(in crate::manage) fn begin_rekeying(cx: &PlanContext<'_>, ca: &str) -> Planned {
+    check_fingerprint(ca)?;
+    match Adoption::read(cx.state) {
+        Some(begun) if begun.ca == ca => return done(Vec::new()),
+        None | Some(Adoption { phase: Phase::Done, .. }) => {}
+        Some(Adoption { phase: Phase::Servers, is_rekeying: true, .. }) => {}
+        Some(begun) => {
+            return Err(conflict(format!(
+                "first finish the {}; see 'quorate hosts'",
+                begun.noun()
+            )));
+        }
+    }
+    if let Some(why) = rekeying::obstacle(cx) {
+        return Err(conflict(why.into()));
+    }
+    let new = Adoption { ca: ca.to_owned(), is_rekeying: true, ..Adoption::default() };
+    done(vec![new.replace(cx.state), enforcement::pause(cx.state)])
+}
+
 /// Forgets an adoption that has not changed the cluster yet.
 pub(in crate::manage) fn abort(cx: &PlanContext<'_>) -> Planned {
     let Some(entry) = cx.state.own().get(Adoption::KEY) else { return done(Vec::new()) };
-    if Adoption::of(entry).phase != Phase::Servers {
+    let adoption = Adoption::of(entry);
+    if adoption.is_rekeying {
+        return Err(conflict("a rekeying cannot be aborted".into()));
+    } else if adoption.phase != Phase::Servers {
         return Err(conflict("all servers have joined, so there is no way back".into()));
     }
     let verb = Verb::DeleteCas(entry.modify_index);
@@ -235,18 +277,28 @@ pub(in crate::manage) fn report(cx: &PlanContext<'_>, ca: &str, server: NodeId) 
 }
 
 /// Ends the phase `Servers`, if all servers have joined. The leader has verified that for those in
-/// `reached`.
-pub(in crate::manage) fn admit_clients(cx: &PlanContext<'_>, reached: &[NodeId]) -> Handled<bool> {
+/// `reached`. In a rekeying, `unlinking` ends the links with other datacenters.
+pub(in crate::manage) fn admit_clients(
+    cx: &PlanContext<'_>,
+    reached: &[NodeId],
+    unlinking: Vec<Op>,
+) -> Handled<bool> {
     let adoption = current(cx)?;
     let has_all = cx.state.servers().iter().all(|(_, server)| reached.contains(&server.node));
     if adoption.phase != Phase::Servers || !has_all {
         return Err(conflict("a server has not joined; see 'operator raft list-peers'".into()));
     }
     let own = cx.state.own();
-    let Adoption { ca, missing, .. } = adoption;
-    let next = Adoption { phase: Phase::Clients, ca, missing, ..Adoption::default() };
-    let defaults = Defaults { denies: !cx.acls.allows_by_default(), was_open: !cx.acls.is_on() };
-    let mut ops = vec![next.replace(cx.state), put(DEFAULTS.into(), &defaults, own.get(DEFAULTS))];
+    let next = adoption.entering(Phase::Clients);
+    let mut ops = vec![next.replace(cx.state)];
+    if next.is_rekeying {
+        ops.extend(rekeying::expose(cx));
+        ops.extend(unlinking);
+    } else {
+        let was_open = !cx.acls.is_on();
+        let defaults = Defaults { denies: !cx.acls.allows_by_default(), was_open };
+        ops.push(put(DEFAULTS.into(), &defaults, own.get(DEFAULTS)));
+    }
     // The new CA must be the first one, because the gossip authority follows from that.
     for (key, ca) in own.tree(AGENT_CAS) {
         let former = Key::from(key.replacen(AGENT_CAS, Adoption::FORMER_CAS, 1));
@@ -264,13 +316,18 @@ pub(super) fn check_own_enrollment(cx: &PlanContext<'_>, ca: &str) -> Result<(),
 }
 
 /// The operations that end the phase `Clients`. Hosts that have not joined are locked out.
-pub(in crate::manage) fn close(cx: &PlanContext<'_>) -> Result<Vec<Op>, Managed> {
+/// `elsewhere` says what the federation still waits for.
+pub(in crate::manage) fn close(
+    cx: &PlanContext<'_>,
+    elsewhere: Option<String>,
+) -> Result<Vec<Op>, Managed> {
     let adoption = current(cx)?;
     if adoption.phase > Phase::Clients {
         return Ok(Vec::new());
     }
-    let servers = records(cx.state).map(EnrolledHost::of);
-    let enrolled = BTreeSet::from_iter(servers.filter_map(|host| host.node_id));
+    let hosts = records(cx.state).map(EnrolledHost::of);
+    let joined = hosts.filter(|host| !cx.acls.is_exposed_host(&host.accessor));
+    let enrolled = BTreeSet::from_iter(joined.filter_map(|host| host.node_id));
     let is_enrolled = |node: NodeId| enrolled.contains(&node.to_string());
     let has_all = cx.state.servers().iter().all(|(_, server)| is_enrolled(server.node));
     if adoption.phase == Phase::Servers || !has_all {
@@ -278,28 +335,39 @@ pub(in crate::manage) fn close(cx: &PlanContext<'_>) -> Result<Vec<Op>, Managed>
             "a server is not enrolled yet; start it and let it join, or remove it".into(),
         ));
     }
-    if let Some(primary) = cx.primary
-        && cx.state.own().get(FEDERATION_LINK).is_none()
-    {
-        let own = cx.acls.datacenter();
-        return Err(conflict(format!(
-            "{own} is not linked to {primary} yet; run 'quorate invite -datacenter={own}' there, \
-             and 'quorate join' on a server here"
-        )));
+    if let Some(why) = elsewhere {
+        return Err(conflict(why));
     }
-    let next = Adoption { phase: Phase::Closing, ca: adoption.ca, ..Adoption::default() };
     let mut ops = enforcement::write(cx.state, true);
-    ops.push(next.replace(cx.state));
+    if adoption.is_rekeying {
+        ops.extend(rekeying::close(cx));
+    }
+    ops.push(adoption.entering(Phase::Closing).replace(cx.state));
     ops.extend(cx.state.own().tree(Adoption::FORMER_CAS).map(|(key, _)| delete(key.clone())));
     Ok(ops)
 }
 
+/// Ends the phase `Closing`. The leader has seen the gossip key replaced, and in a rekeying the
+/// service CA.
+pub(in crate::manage) fn end(cx: &PlanContext<'_>) -> Handled<bool> {
+    let adoption = current(cx)?;
+    if adoption.phase != Phase::Closing {
+        return Err(conflict(format!("the {} is in another phase", adoption.noun())));
+    }
+    let mut ops = Vec::new();
+    if adoption.is_rekeying {
+        ops = rekeying::end(cx).ok_or_else(|| conflict("the service CA is not replaced".into()))?;
+    }
+    ops.push(adoption.entering(Phase::Done).replace(cx.state));
+    commit(ops)
+}
+
 /// Stops waiting for absent hosts: first for the servers that gossip has forgotten, and in the next
 /// phase for the clients.
-pub(in crate::manage) fn finish(cx: &PlanContext<'_>) -> Planned {
+pub(in crate::manage) fn finish(cx: &PlanContext<'_>, elsewhere: Option<String>) -> Planned {
     let adoption = current(cx)?;
     if adoption.servers.is_empty() {
-        return done(close(cx)?);
+        return done(close(cx, elsewhere)?);
     }
     // The leader adds those again that are still members.
     done(vec![Adoption { servers: BTreeSet::new(), ..adoption }.replace(cx.state)])

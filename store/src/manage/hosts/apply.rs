@@ -17,7 +17,7 @@ use crate::{
         Rules,
         bindings::Binding,
         records::hash,
-        revocations::{self, Reason, Revocation},
+        revocations::{self, Reason},
     },
     encoding::to_json,
     manage::{
@@ -57,12 +57,11 @@ pub(super) fn apply(
     let rules = policy::text(&evidence.host.node, &terms.services, &inherited);
     let written = write_host(cx, &host, rules, identity, evidence);
 
-    let hands_over =
-        transition == Transition::Renew && evidence.has_had_token_of(name) && !host.is_server();
-    let mut ended = end_record(cx, name, reason, hands_over.then_some(cx.now), &host, &written);
+    let is_same_machine = transition == Transition::Renew && evidence.has_had_token_of(name);
+    let mut ended = end_record(cx, name, reason, is_same_machine, &host, &written);
     if let Some(former) = identity.abandoned() {
         let reason = former.record.reason_for_renewal();
-        ended.extend(end_record(cx, former, reason, None, &host, &written));
+        ended.extend(end_record(cx, former, reason, false, &host, &written));
     }
     let ends_lapsed_host = end_lapsed(cx, name, evidence, &mut ended);
     ended.extend(hand_over_restrictions(name, &evidence.host.token));
@@ -197,12 +196,12 @@ fn write_host(
 }
 
 /// The operations that delete the `old` record and revoke its tokens, except for what `written`
-/// has given to the `new` record.
+/// has given to the `new` record. If that `is_same_machine`, its agent needs a moment to change.
 fn end_record(
     cx: &PlanContext<'_>,
     old: &Registration<'_>,
     reason: Reason,
-    handover: Option<u64>,
+    is_same_machine: bool,
     new: &EnrolledHost,
     written: &[Op],
 ) -> Vec<Op> {
@@ -211,8 +210,17 @@ fn end_record(
     ops.retain(|removal| written.iter().all(|op| op.key != removal.key));
     let ended = old.record.tokens().filter(|id| new.tokens().all(|kept| kept != *id));
     for id in ended {
-        let revocation = old.record.revocation(cx.state, cx.acls, id, reason);
-        ops.extend(save_revocation(cx.state, id, &Revocation { handover, ..revocation }));
+        let mut revocation = old.record.revocation(cx.state, cx.acls, id, reason);
+        if is_same_machine && *id == old.record.accessor {
+            revocation.is_exposed = cx.acls.is_exposed_host(id);
+            if revocation.is_exposed && cx.acls.has_token(id) {
+                revocation.successor = Some(new.accessor.clone());
+            }
+            if revocation.successor.is_some() || !new.is_server() {
+                revocation.handover = Some(cx.now);
+            }
+        }
+        ops.extend(save_revocation(cx.state, id, &revocation));
     }
     ops
 }

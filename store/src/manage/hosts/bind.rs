@@ -57,7 +57,7 @@ pub(in crate::manage) fn bind(
         services: binding.services.clone(),
         granted: binding.grants.keys().cloned().collect(),
         grantors: Grantors::of(&binding, &host.accessor),
-        is_enforced: cx.acls.enforces_hosts(),
+        is_enforced: cx.acls.checks_gossip(),
     };
     if host.binding.as_ref() == Some(&binding) {
         return Ok(Step::Done(Vec::new(), approval));
@@ -98,6 +98,9 @@ fn authenticate(
         Some(host) if accessor == Some(&host.accessor) && !is_revoked => host,
         _ => return Err(Rejection::UnknownToken.answer(&request.node)),
     };
+    if cx.acls.is_exposed_host(&host.accessor) {
+        return Err(Rejection::UnknownToken.answer(&request.node));
+    }
     if host.is_server() && !request.ca.as_ref().is_some_and(|ca| is_agent_ca(cx.state, ca)) {
         return Err(Managed::denied(format!(
             "{} is enrolled as a server, but the leader does not know the CA in its \

@@ -71,11 +71,13 @@ pub(super) fn management_token(cx: &PlanContext<'_>, node: &str, id: &str, secre
 }
 
 fn token(cx: &PlanContext<'_>, description: String, id: &str, secret: &str) -> Token {
+    // A clock that is behind must not make a new token look like an exposed one.
+    let earliest = cx.acls.rekeyed().map_or(0, |mark| mark.until + 1);
     Token {
         accessor: id.into(),
         secret: secret.into(),
         description,
-        created: cx.now,
+        created: cx.now.max(earliest),
         ..Token::default()
     }
 }

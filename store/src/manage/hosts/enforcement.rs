@@ -71,7 +71,13 @@ pub(in crate::manage) fn start(cx: &PlanContext<'_>) -> Handled<bool> {
 }
 
 pub(super) fn write(state: &State, is_enforced: bool) -> Vec<Op> {
-    vec![put(PREFIX.into(), &Settings { is_enforced }, state.own().get(PREFIX)), mark(is_enforced)]
+    let settings = Settings { is_enforced, is_paused: false };
+    vec![put(PREFIX.into(), &settings, state.own().get(PREFIX)), mark(is_enforced)]
+}
+
+/// The operation that makes agents stop checking gossip until the next [`write`].
+pub(super) fn pause(state: &State) -> Op {
+    put(PREFIX.into(), &Settings { is_enforced: false, is_paused: true }, state.own().get(PREFIX))
 }
 
 fn mark(is_enforced: bool) -> Op {

@@ -1,4 +1,4 @@
-//! Keeps a client's services in DNS during `join -rotate`.
+//! Keeps a client's services in DNS during `join -rotate`, and a host working during a rekeying.
 //!
 //! The old token is void at once. The gossip credential that it has obtained counts a little
 //! longer, because the agent needs a moment to notice its new secrets and to sign with them.
@@ -21,7 +21,7 @@ pub(super) fn end(
     let mut ops = Vec::new();
     for (accessor, old) in &acls.revoked().by_accessor {
         if old.handover.is_some() && is_chosen(old) {
-            let new = Revocation { handover: None, ..old.clone() };
+            let new = Revocation { handover: None, successor: None, ..old.clone() };
             ops.extend(save_revocation(state, accessor, &new));
         }
     }

@@ -217,9 +217,17 @@ pub(in crate::manage) fn revoke(cx: &PlanContext<'_>, id: &str) -> Planned {
 
 /// The operations that revoke the open invitations for a datacenter.
 pub(in crate::manage) fn revoke_for(cx: &PlanContext<'_>, datacenter: &str) -> Vec<Op> {
+    revoke_chosen(cx, |one| one.datacenter.as_deref() == Some(datacenter))
+}
+
+/// The operations that revoke all open invitations.
+pub(super) fn revoke_all(cx: &PlanContext<'_>) -> Vec<Op> {
+    revoke_chosen(cx, |_| true)
+}
+
+fn revoke_chosen(cx: &PlanContext<'_>, is_chosen: impl Fn(&Invitation) -> bool) -> Vec<Op> {
     let all = cx.entries(KIND).map(content::<Invitation>);
-    let open =
-        all.filter(|i| i.datacenter.as_deref() == Some(datacenter) && i.end(cx.now).is_none());
+    let open = all.filter(|one| is_chosen(one) && one.end(cx.now).is_none());
     let revoked = open.map(|one| Invitation { is_revoked: true, ..one });
     revoked.map(|one| cx.put(KIND, one.id(), &one)).collect()
 }

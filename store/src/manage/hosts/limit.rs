@@ -117,7 +117,10 @@ pub(super) fn check_can_be_limited(
         return Err(Managed::wrong("a server has all secrets of the cluster"));
     }
     if cx.acls.allows_by_default() {
-        return Err(Managed::wrong("acl.default_policy allows every service; set it to deny"));
+        return Err(Managed::wrong(match cx.acls.defaults() {
+            Some(_) => "the default policy allows every service; run 'quorate acl default deny'",
+            None => "acl.default_policy allows every service; set it to deny",
+        }));
     }
     Ok(())
 }

@@ -190,6 +190,8 @@ impl EnrolledHost {
             gossip_keys: Vec::new(),
             serial: self.binding.as_ref().map(|binding| binding.serial),
             handover: None,
+            is_exposed: false,
+            successor: None,
         }
     }
 

@@ -41,6 +41,9 @@ pub struct HostSummary {
     /// The further services that the host may announce, because it has shown tokens for them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub grants: Vec<String>,
+    /// Those of the `grants` that end when the cluster denies by default.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub grants_by_default: Vec<String>,
     /// Which of `token`, `policy` and `management token` do not exist.
     pub lacks: Vec<String>,
     /// Whether a further policy of its token denies the host its node or all services.
@@ -71,6 +74,15 @@ fn further_grants(cx: &PlanContext<'_>, host: &EnrolledHost) -> Vec<String> {
     further.filter(|name| may_see(cx, Kind::Service, name)).cloned().collect()
 }
 
+/// Whether only the default policy lets the tokens behind a grant write its service.
+fn is_by_default(cx: &PlanContext<'_>, host: &EnrolledHost, service: &str) -> bool {
+    let Some(binding) = &host.binding else { return false };
+    let mut grantors =
+        [&binding.grants, &binding.earlier].into_iter().filter_map(|all| all.get(service));
+    grantors
+        .all(|id| cx.acls.has_token(id) && cx.acls.service_rule(id, service) != Some(Access::Write))
+}
+
 /// All hosts that the caller may see, or only the one with the name `node`.
 pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummary> {
     let all: Vec<_> = match node {
@@ -84,8 +96,11 @@ pub(crate) fn list(cx: &PlanContext<'_>, node: Option<String>) -> Vec<HostSummar
             let name = name.trim_start_matches('!');
             !name.ends_with("-sidecar-proxy") && may_see(cx, Kind::Service, name)
         });
+        let grants = further_grants(cx, &host);
+        let by_default = grants.iter().filter(|name| is_by_default(cx, &host, name));
         HostSummary {
-            grants: further_grants(cx, &host),
+            grants_by_default: by_default.cloned().collect(),
+            grants,
             lacks: host.lacks(cx),
             denied: blocker(cx, &host, None).is_some(),
             server: host.is_server(),

@@ -25,8 +25,8 @@ use crate::{
         config, intention,
         names::rename,
         operation::{Handled, Step},
-        policy, primary,
-        request::{Managed, PlanContext, content, delete},
+        policy,
+        request::{Managed, PlanContext, RULES, content, delete},
         role,
     },
     state::{
@@ -352,7 +352,7 @@ fn old<T: DeserializeOwned>(change: &Change) -> Result<Option<T>, Managed> {
 /// The operations that give a record the value that it had before `change`.
 fn restore(cx: &PlanContext<'_>, change: &Change) -> Result<Vec<Op>, Managed> {
     let is_acl = matches!(change.kind, Kind::Policy | Kind::Role);
-    let owner = if is_acl { cx.primary } else { cx.primary_for(primary::RULES) };
+    let owner = if is_acl { cx.primary } else { cx.primary_for(RULES) };
     if let Some(primary) = owner {
         let why = format!("this change is a copy; undo the original in the datacenter {primary}");
         return Err(Managed::wrong(why));

@@ -2,6 +2,7 @@
 
 mod credentials;
 mod lists;
+mod rekeying;
 mod restores;
 mod transitions;
 

@@ -7,7 +7,7 @@ use quorate_core::wire::{self, Message, Reject};
 use serde_json::{Value, json};
 use tokio::task::AbortHandle;
 
-use super::{MANAGEMENT_TOKEN, SETTINGS, is_gentle};
+use super::{HOST_TOKEN, MANAGEMENT_TOKEN, SETTINGS, is_gentle};
 use crate::{
     client::Client,
     cluster::{self, CONFIG_FILE, DATA_DIR},
@@ -15,7 +15,6 @@ use crate::{
     run::World,
 };
 
-const HOST_TOKEN: &str = "/etc/quorate.d/cluster/host-token";
 /// Time in which a new agent would have joined a cluster that accepts its settings.
 const JOIN_TIME: Duration = Duration::from_secs(5);
 /// Time in which all agents have a new default policy.
@@ -24,7 +23,7 @@ const POLICY_TIME: Duration = Duration::from_secs(1);
 const SCALAR: std::ops::Range<usize> = 36..68;
 
 impl World {
-    fn must_ask(&mut self, host: usize, line: String, body: String) -> Option<Value> {
+    pub(super) fn must_ask(&mut self, host: usize, line: String, body: String) -> Option<Value> {
         let user = self.users[host].clone();
         Some(self.wait_for(async move { user.insist(&line, body).await })??.json())
     }
@@ -59,6 +58,9 @@ impl World {
         let programs = std::mem::take(&mut lock(&self.checks).programs);
         programs.iter().for_each(AbortHandle::abort);
         self.check_identities()?;
+        if self.scenario.has("rekeying") {
+            return self.audit_rekeying();
+        }
         self.check_secrets()?;
         lock(&self.network).wiretap.as_mut()?.last_port = None;
         self.wait(POLICY_TIME)?;

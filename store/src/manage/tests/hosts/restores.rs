@@ -3,12 +3,12 @@
 use super::*;
 use crate::state::{ADDS_HOSTS, KEEPS_HOSTS};
 
-fn save(c: &Cluster) -> Vec<u8> {
+pub(super) fn save(c: &Cluster) -> Vec<u8> {
     c.state.public().to_bytes()
 }
 
 /// Restores a snapshot, without the repairs that a leader would make afterwards.
-fn restore(c: &mut Cluster, snapshot: &[u8], flags: u64) {
+pub(super) fn restore(c: &mut Cluster, snapshot: &[u8], flags: u64) {
     c.index += 1;
     let command = Command::Restore { offset: flags, part: snapshot.to_vec().into(), is_last: true };
     assert_eq!(command.since(), crate::versions::WHOLE_RESTORES);
