@@ -9,7 +9,7 @@ use crate::{
     enrollment::{
         adoption::{self, once, shows},
         datacenters::{finds, send, two_datacenters},
-        gossip_keys::{LAN, WAN, keys},
+        gossip_keys::{LAN, WAN, federate, keys},
         hosts::{SOON, has_voters, is_revoked, secret, token},
         joining::Host,
     },
@@ -251,4 +251,43 @@ fn datacenters_are_linked_again_only_once_both_have_new_secrets() {
     finds(&agents[0], "db.service.dc2", 21);
     t1.ok("kv put -datacenter=dc1 from dc2");
     assert_eq!(s1.ok(&format!("kv get -datacenter=dc2 -token={app} alone")), "1");
+}
+
+#[test]
+fn a_removed_datacenter_returns_only_with_new_secrets_and_its_leaked_hosts_get_no_certificate() {
+    let Some(lab) = lab!() else { return };
+    let names = [("s1", 11), ("t1", 21), ("d1", 22)];
+    let [s1, t1, d1] = &names.map(|(name, n)| Host::new(&lab, name, n));
+    let [first, second] = two_datacenters(s1, t1);
+    let client = d1.set_up(&t1.invite(""));
+    let leaf = |service: &str| {
+        client.get(&format!("/v1/agent/connect/ca/leaf/{service}?token={}", secret(d1, "host")))
+    };
+    let active = |agent: &Agent| agent.get("/v1/connect/ca/roots").json()["ActiveRootID"].clone();
+    eventually("dc2 has the service CA", SOON, || active(&first) == active(&second));
+    s1.ok("hosts -remove-datacenter=dc2 -yes");
+    rekey(s1);
+    is_done(s1);
+
+    let link = s1.invite("-datacenter=dc2");
+    t1.fails(&link, "dc2 still has its former secrets");
+    rekey(t1);
+    shows(t1, "Missing: d1.");
+    eventually("the former service CA signs", SOON, || leaf("early").status == 200);
+    once(t1, &link);
+    eventually("dc2 has the new service CA", SOON, || active(&first) == active(&second));
+    eventually("it is refused", SOON, || leaf("late").body.contains("the service CA is new"));
+    once(d1, &t1.invite(""));
+    eventually("the new token gets one", SOON, || leaf("late").status == 200);
+}
+
+#[test]
+fn a_federation_with_a_datacenter_that_was_set_up_by_hand_is_not_rekeyed() {
+    let Some(lab) = lab!() else { return };
+    let [s1, far] = &[("s1", 11), ("far", 21)].map(|(name, n)| Host::new(&lab, name, n));
+    let _agents = [s1.set_up("init"), federate(&lab, s1, far)];
+    s1.ok("catalog nodes -datacenter=dc2");
+    eventually("it is refused", SOON, || {
+        s1.run("rekey").stderr.contains("dc2 was federated by hand")
+    });
 }

@@ -191,10 +191,30 @@ fn has_copies(cx: &PlanContext<'_>) -> bool {
     cx.primary_for(CA).is_some() || cx.state.is_migrating()
 }
 
+fn root_ids(cx: &PlanContext<'_>) -> Vec<String> {
+    cx.entries(CA).map(content::<Root>).map(|root| root.id).collect()
+}
+
 /// The IDs of the CAs, unless they are copies.
 pub(super) fn own_roots(cx: &PlanContext<'_>) -> Vec<String> {
-    let all = cx.entries(CA).map(content::<Root>).map(|root| root.id);
-    if has_copies(cx) { Vec::new() } else { all.collect() }
+    if has_copies(cx) { Vec::new() } else { root_ids(cx) }
+}
+
+/// The IDs of the CAs, if they are copies.
+pub(super) fn copied_roots(cx: &PlanContext<'_>) -> Vec<String> {
+    if has_copies(cx) { root_ids(cx) } else { Vec::new() }
+}
+
+/// Refuses a leaked host token in a secondary that has got the primary's new CA before the end of
+/// its own rekeying. `is_former` says whether the token only stands for its successor.
+fn check_exposure(cx: &PlanContext<'_>, who: &Who, is_former: bool) -> Result<(), Managed> {
+    let has_leaked = who.is_host() && (is_former || cx.acls.is_exposed_host(who.accessor()));
+    if has_leaked && has_copies(cx) && !is_exposed(cx) {
+        return Err(Managed::denied(
+            "Permission denied: the service CA is new; run 'quorate join' on this host",
+        ));
+    }
+    Ok(())
 }
 
 /// Whether the operator has supplied the CA in this datacenter.
@@ -312,6 +332,7 @@ pub(super) fn sign(
             return Err(denied.into());
         }
     }
+    check_exposure(cx, cx.who, cx.acls.revoked().reason(cx.secret).is_some())?;
     if service.is_empty() {
         return signed(cx, request, None);
     }
@@ -335,6 +356,7 @@ pub(super) fn sign_names(
         false => Some(Who::unrestricted()),
     };
     let who = who.ok_or_else(|| Managed::denied("the token of this account does not exist"))?;
+    check_exposure(cx, &who, false)?;
     let all = wanted.services.iter().map(|name| (Kind::Service, name));
     let mut all = all.chain(wanted.nodes.iter().map(|name| (Kind::Node, name)));
     all.try_for_each(|(kind, name)| who.check(kind, name, Access::Write))?;

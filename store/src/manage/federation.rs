@@ -65,7 +65,7 @@ pub struct Site {
 impl Site {
     /// The CAs that count for its servers.
     pub fn trusted_cas(&self) -> &str {
-        if self.exposed { "" } else { &self.cas }
+        if self.exposed || self.removed { "" } else { &self.cas }
     }
 
     /// Whether it has one of the certificates in `cas`, as a later state of the same cluster does.
@@ -171,6 +171,19 @@ fn sites(state: &State) -> Sites {
     state.own().get(Federation::SITES).map(content).unwrap_or_default()
 }
 
+/// Why the federation does not let a rekeying begin. A datacenter that was set up by hand could
+/// only be adopted afterwards, which ends none of its leaked tokens.
+pub(super) fn obstacle_to_rekeying(cx: &PlanContext<'_>) -> Option<String> {
+    let sites = sites(cx.state);
+    let is_unlinked = |name: &&String| {
+        !name.eq_ignore_ascii_case(cx.acls.datacenter())
+            && !sites.contains_key(&name.to_ascii_lowercase())
+    };
+    let answered = Rotation::of(cx.state.own().get(Rotation::KEY)).datacenters;
+    let name = answered.iter().find(is_unlinked)?;
+    Some(format!("{name} was federated by hand; first adopt and link it, or remove it"))
+}
+
 /// Why the federation does not let an adoption or a rekeying leave the phase `Clients`.
 pub(super) fn obstacle_to_closing(cx: &PlanContext<'_>) -> Option<String> {
     let Some(primary) = cx.primary else {
@@ -191,7 +204,12 @@ pub(super) fn obstacle_to_closing(cx: &PlanContext<'_>) -> Option<String> {
 
 /// The list as other datacenters and clients get it.
 fn without_hashes(mut sites: Sites) -> Sites {
-    sites.values_mut().for_each(|site| site.hash.clear());
+    for site in sites.values_mut() {
+        site.hash.clear();
+        if site.removed {
+            site.cas.clear();
+        }
+    }
     sites
 }
 
@@ -331,7 +349,7 @@ pub(super) fn expose(state: &State) -> Vec<Op> {
     if sites.is_empty() {
         return Vec::new();
     }
-    for site in sites.values_mut().filter(|site| !site.removed) {
+    for site in sites.values_mut() {
         site.exposed = true;
         site.hash.clear();
     }
@@ -362,7 +380,7 @@ fn admit(
         Some(site) if site.exposed && site.shares_ca(&request.cas) => {
             return Err(conflict(still_exposed(name)));
         }
-        Some(site) if site.exposed => !request.is_running,
+        Some(site) if site.exposed => !is_removed && !request.is_running,
         Some(site) => !is_removed && !site.shares_ca(&request.cas),
         None => is_in_pool && !request.is_running,
     };
@@ -423,7 +441,9 @@ pub(super) fn remove(cx: &PlanContext<'_>, name: &str) -> Planned {
     rotation.request(cx.who.accessor());
     let mut ops = vec![rotation.save(stored), delete(key("token", &accessor_of(&name)))];
     ops.extend(invitation::revoke_for(cx, &name));
-    sites.insert(name, Site { removed: true, ..Site::default() });
+    // The CAs stay, so that the datacenter cannot come back with leaked ones.
+    let Site { cas, exposed, .. } = sites.remove(&name).unwrap_or_default();
+    sites.insert(name, Site { cas, exposed, removed: true, ..Site::default() });
     ops.extend(update(cx.state, Federation::SITES, &sites));
     done(ops)
 }

@@ -637,10 +637,13 @@ routes! {
         |cx, _| adoption::finish(cx, federation::obstacle_to_closing(cx)),
         "end it without the hosts that have not joined";
     GET "/v1/quorate/rekeying/preview" Acl(Write), Shows, Stays, Cluster, Here =>
-        |cx, _| answer(&serde_json::json!(rekeying::preview(cx))),
-        "what a rekeying would delete, and leave";
+        |cx, _| {
+            let exposure = rekeying::preview(cx, federation::obstacle_to_rekeying(cx));
+            answer(&serde_json::json!(exposure))
+        }, "what a rekeying would delete, and leave";
     PUT "/v1/quorate/rekeying/begin/{ca}" Acl(Write), Changes, Stays, Cluster, Here =>
-        |cx, r| adoption::begin_rekeying(cx, &r.item), "begin one, like an adoption";
+        |cx, r| adoption::begin_rekeying(cx, &r.item, federation::obstacle_to_rekeying(cx)),
+        "begin one, like an adoption";
     GET "/v1/quorate/rekeying/exposed" Acl(Read), Shows, Stays, Cluster, Here =>
         |cx, _| answer(&serde_json::json!(rekeying::leftovers(cx))),
         "what the last one has left, or `null`";

@@ -17,7 +17,8 @@ use super::{
 pub(crate) struct Rekeyed {
     /// The tokens that were created until this time are exposed, in milliseconds since 1970.
     pub(crate) until: u64,
-    /// The IDs of the exposed service CAs.
+    /// The IDs of the exposed service CAs. A primary notes its own in the last phase, and a
+    /// secondary has its copies here until then.
     pub(crate) roots: Vec<String>,
     /// Whether the cluster has replaced all that it can.
     pub(crate) is_done: bool,

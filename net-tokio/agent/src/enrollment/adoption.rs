@@ -325,8 +325,9 @@ async fn await_datacenters(handle: &AgentHandle, is_rekeying: bool) -> Result<()
     names.extend(sites.keys().cloned());
     let own = handle.info.label.as_str().to_ascii_lowercase();
     let names = BTreeSet::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
-    let is_linked = |name: &String| sites.get(name).is_some_and(|site| !site.exposed);
-    let missing = names.into_iter().filter(|name| *name != own && !is_linked(name));
+    let is_settled =
+        |name: &String| sites.get(name).is_some_and(|site| site.removed || !site.exposed);
+    let missing = names.into_iter().filter(|name| *name != own && !is_settled(name));
     let missing = Vec::from_iter(missing.take(MAX_NAMED));
     if missing.is_empty() {
         return Ok(());

@@ -231,8 +231,12 @@ pub(in crate::manage) fn begin(cx: &PlanContext<'_>, ca: &str) -> Planned {
 }
 
 /// Like [`begin`], for a rekeying. It takes the place of one in its first phase, whose CA may be
-/// lost with its server.
-pub(in crate::manage) fn begin_rekeying(cx: &PlanContext<'_>, ca: &str) -> Planned {
+/// lost with its server. `elsewhere` is the federation's obstacle.
+pub(in crate::manage) fn begin_rekeying(
+    cx: &PlanContext<'_>,
+    ca: &str,
+    elsewhere: Option<String>,
+) -> Planned {
     check_fingerprint(ca)?;
     match Adoption::read(cx.state) {
         Some(begun) if begun.ca == ca => return done(Vec::new()),
@@ -245,8 +249,8 @@ pub(in crate::manage) fn begin_rekeying(cx: &PlanContext<'_>, ca: &str) -> Plann
             )));
         }
     }
-    if let Some(why) = rekeying::obstacle(cx) {
-        return Err(conflict(why.into()));
+    if let Some(why) = rekeying::obstacle(cx).map(str::to_owned).or(elsewhere) {
+        return Err(conflict(why));
     }
     let new = Adoption { ca: ca.to_owned(), is_rekeying: true, ..Adoption::default() };
     done(vec![new.replace(cx.state), enforcement::pause(cx.state)])

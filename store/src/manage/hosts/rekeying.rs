@@ -89,8 +89,8 @@ pub(super) fn obstacle(cx: &PlanContext<'_>) -> Option<&'static str> {
     }
 }
 
-/// What a rekeying that begins now would leave to people.
-pub(in crate::manage) fn preview(cx: &PlanContext<'_>) -> Exposure {
+/// What a rekeying that begins now would leave to people. `elsewhere` is the federation's obstacle.
+pub(in crate::manage) fn preview(cx: &PlanContext<'_>, elsewhere: Option<String>) -> Exposure {
     let valid = cx.acls.tokens().filter(|token| !token.is_expired(cx.now));
     let (privileged, others): (Vec<_>, Vec<_>) = valid.partition(|t| cx.acls.is_privileged(t));
     let is_own = |token: &&Token| token.is_local || cx.primary.is_none();
@@ -101,7 +101,7 @@ pub(in crate::manage) fn preview(cx: &PlanContext<'_>) -> Exposure {
         queries: queries(cx, |_| true),
         auth_methods: methods_with_secrets(cx),
         has_own_ca: ca::is_given_here(cx),
-        obstacle: obstacle(cx).map(str::to_owned),
+        obstacle: obstacle(cx).map(str::to_owned).or(elsewhere),
     }
 }
 
@@ -140,7 +140,8 @@ fn void(cx: &PlanContext<'_>, host: &EnrolledHost, id: &str) -> Vec<Op> {
 /// The operations that go with the end of the phase `Servers`.
 pub(super) fn expose(cx: &PlanContext<'_>) -> Vec<Op> {
     let until = cx.acls.rekeyed().map_or(0, |earlier| earlier.until + 1).max(cx.now);
-    let mut ops = vec![save_mark(cx, &Rekeyed { until, ..Rekeyed::default() })];
+    let mark = Rekeyed { until, roots: ca::copied_roots(cx), is_done: false };
+    let mut ops = vec![save_mark(cx, &mark)];
     let mut managers = Vec::new();
     for token in cx.acls.tokens().filter(|token| token.accessor != ANONYMOUS) {
         let id = &token.accessor;
