@@ -211,7 +211,8 @@ fn datacenters_are_linked_again_only_once_both_have_new_secrets() {
     let names = [("s1", 11), ("t1", 21), ("d1", 22)];
     let [s1, t1, d1] = &names.map(|(name, n)| Host::new(&lab, name, n));
     let agents = two_datacenters(s1, t1);
-    let _client = d1.set_up(&t1.invite(""));
+    let client = d1.set_up(&t1.invite(""));
+    finds(&client, "consul.service.dc1", 11);
     t1.ok("services register -name=db -port=5432");
     let app = token(&lab, s1, "app", KEYS);
     let rules = lab.write("there", "acl = \"write\"").display().to_string();
@@ -236,6 +237,7 @@ fn datacenters_are_linked_again_only_once_both_have_new_secrets() {
     t1.ok(&format!("kv put -token={app} alone 1"));
     rekey(t1);
     shows(t1, "not linked with these datacenters yet: dc1");
+    finds(&client, "consul.service.dc1", 11);
     assert!(once(t1, &link).contains("Linked dc2 to dc1."));
     shows(s1, "dc2 must end its phase 2 first");
     s1.fails("rekey -finish -yes", "dc2 must end its phase 2 first");

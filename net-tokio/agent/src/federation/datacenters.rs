@@ -286,7 +286,9 @@ impl Datacenters {
         let datacenter = passed.datacenter.to_ascii_lowercase();
         let repeats = passed.asked.can_repeat();
         if !self.knows(&datacenter) {
-            return Response::NoPath(false);
+            // A secure datacenter exists although a restarted server cannot find it in the pool.
+            let exists = self.is_site(&datacenter) && !self.removed().contains(&datacenter);
+            return Response::NoPath(exists);
         }
         let mut start = Instant::now();
         loop {
