@@ -7,12 +7,9 @@
 pub(super) const SECTIONS: [(&str, &[&str]); 8] = [
     ("Common commands", &["agent", "members", "services", "catalog", "kv", "why", "demo"]),
     ("Cluster", &["init", "invite", "join", "leave", "force-leave", "operator", "snapshot"]),
-    ("Local agent", &["reload", "validate", "maint", "migrate"]),
+    ("Local agent", &["reload", "validate", "maint", "migrate", "adopt"]),
     ("Service mesh", &["connect", "intention", "config", "certificate", "acme"]),
-    (
-        "Security",
-        &["acl", "login", "logout", "tls", "keygen", "keyring", "hosts", "adopt", "rekey"],
-    ),
+    ("Security", &["acl", "login", "logout", "tls", "keygen", "keyring", "hosts", "rekey"]),
     ("Automation", &["watch", "lock", "event"]),
     ("Troubleshooting", &["doctor", "monitor", "history", "info", "rtt"]),
     ("CLI", &["version", "completion", "man"]),
