@@ -116,20 +116,23 @@ pub(super) async fn report(handle: AgentHandle) {
     let mut seen = BTreeMap::<Statement, Option<Arc<Notice>>>::new();
     let mut log = LogLimit::default();
     let mut after = Instant::ZERO;
+    let mut was_rekeying = false;
     let shared = &handle.own_host().signing.refused;
     loop {
         sleep(POLL_INTERVAL).await;
         let mut before = std::mem::take(&mut seen);
         let earlier_senders = std::mem::take(&mut senders);
+        // Until the end of a rekeying, honest hosts that it has locked out still send what the
+        // former authority has signed. That end may lie anywhere since the last round.
+        let is_rekeying = |acls: &AclState| acls.is_rekeying() || acls.replaces_keys();
+        let is_rekeying = handle.access().with_book(is_rekeying);
+        if std::mem::replace(&mut was_rekeying, is_rekeying) || is_rekeying {
+            let Some(now) = handle.changes().jobs().run(|_, now| now).await else { return };
+            after = now;
+        }
         if !handle.own_host().enforces_hosts() {
             shared.locked().recent.clear();
             continue;
-        }
-        // Until the end of a rekeying, honest hosts that it has locked out still send what the
-        // former authority has signed.
-        if handle.access().with_book(AclState::replaces_keys) {
-            let Some(now) = handle.changes().jobs().run(|_, now| now).await else { return };
-            after = now;
         }
         let read = move |node: &mut Node, now| read(node, now, after);
         let Some((total, current)) = handle.changes().jobs().run(read).await else { return };
