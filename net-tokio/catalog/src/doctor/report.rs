@@ -176,7 +176,7 @@ pub mod subject {
     pub const ROTATION_WAITING: &str = FindingId::RotationWaiting.as_str();
     /// An adoption has begun, and is not done. The detail says what it waits for.
     pub const ADOPTION_UNFINISHED: &str = FindingId::AdoptionUnfinished.as_str();
-    /// The same for a rekeying.
+    /// A rekeying has begun, and is not done. The detail says what it waits for.
     pub const REKEYING_UNFINISHED: &str = FindingId::RekeyingUnfinished.as_str();
     /// Tokens from before a rekeying still exist. The detail names one, or says how many more.
     pub const TOKENS_EXPOSED: &str = FindingId::TokensExposed.as_str();
