@@ -19,7 +19,7 @@ check() {
         sleep .1
     done
     printf 'FAILED: %s\nexpected:\n%s\ngot:\n%s\n' "$1" "$2" "$got"
-    cat agent.log
+    cat ./*.log
     exit 1
 }
 "#;
@@ -127,9 +127,9 @@ fn on_two_hosts(scripts: &[String; 2]) {
     run(scripts.iter().map(|script| format!("{CHECK}{script}")));
 }
 
-/// Runs the commands of a page between two headings. The first `agent` command runs on the first
-/// host, and the last one on the second host. All other commands run on both.
-fn follow(page: &str, from: &str, to: &str) {
+/// The commands of a page between two headings: those that start agents, and a script that checks
+/// the output of all others.
+fn read_tour(page: &str, from: &str, to: &str) -> (Vec<String>, String) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let text = fs::read_to_string(root.join(page)).expect("the page");
     let from = text.find(from).expect(from);
@@ -137,14 +137,14 @@ fn follow(page: &str, from: &str, to: &str) {
     let (agents, others): (Vec<Step>, Vec<Step>) = steps(&text[from..to])
         .into_iter()
         .partition(|step| step.command.starts_with("quorate agent "));
+    assert_eq!(agents.len(), 2, "{page} does not start two agents");
     assert!(others.len() >= 4, "{page} has only {} commands", others.len());
     let mut checks = String::new();
     for Step { command, output } in others {
         // Writing to a string cannot fail.
         let _ = writeln!(checks, "check {} {}", quoted(&command), quoted(&output));
     }
-    let script = |agent: Option<&Step>| format!("{}\n{checks}", agent.expect("an agent").command);
-    on_two_hosts(&[agents.first(), agents.last()].map(script));
+    (agents.into_iter().map(|step| step.command).collect(), checks)
 }
 
 #[test]
@@ -152,8 +152,15 @@ fn follow(page: &str, from: &str, to: &str) {
 fn the_tour_of_the_readme_and_the_tutorial() {
     let Some(_lab) = lab!(private) else { return };
     require(&["dig", "curl"]);
-    follow("README.md", "## Quick tour", "## Documentation");
-    follow("docs/getting-started/tutorial.md", "## Start a cluster", "## Add a health check");
+
+    // README runs both agents on one host, so the second host has nothing to do.
+    let (agents, checks) = read_tour("README.md", "## Two agents", "## Set up a secure cluster");
+    on_two_hosts(&[format!("{}\n{checks}", agents.join("\n")), "true".to_owned()]);
+
+    // The tutorial runs one agent on each host, and all other commands on both.
+    let tutorial = "docs/getting-started/tutorial.md";
+    let (agents, checks) = read_tour(tutorial, "## Start a cluster", "## Add a health check");
+    on_two_hosts(&[0, 1].map(|host| format!("{}\n{checks}", agents[host])));
 }
 
 /// The commands of Consul's own tutorial, with the program called `consul`.
