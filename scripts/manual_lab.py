@@ -67,6 +67,7 @@ def install(programs: dict[str, Path]) -> None:
         if source.startswith("../packaging/") and directory.startswith("usr/"):
             Path("/", directory).mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / "bin" / source, Path("/", directory))
+    shutil.copytree(ROOT / "docs", "/usr/share/doc/quorate/docs", dirs_exist_ok=True)
     for name, program in programs.items():
         Path("/usr/bin", name).touch()
         run("mount", "--bind", program, Path("/usr/bin", name))
