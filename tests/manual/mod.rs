@@ -2,4 +2,5 @@
 
 mod consul_tutorial;
 mod reference;
+mod sidebar;
 mod tours;
