@@ -1,5 +1,7 @@
 //! Configuration files: any text gives valid settings or an error. This target uses the agent's own
 //! modules.
+//!
+//! The files are in JSON or HCL, and the error of an invalid file has the file's name.
 #![no_main]
 #![allow(dead_code, unused_imports)]
 

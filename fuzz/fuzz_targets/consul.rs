@@ -1,5 +1,7 @@
 //! Fuzzes the import of Consul snapshots. Whatever the converter accepts, the state machine must be
 //! able to restore and save.
+//!
+//! Truncated data is not imported, and an import lowers no index.
 #![no_main]
 
 use std::io::Read as _;

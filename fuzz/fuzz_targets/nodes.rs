@@ -1,4 +1,5 @@
-//! Runs three gossip nodes on a network that the fuzzer controls, and checks all invariants.
+//! Runs three gossip nodes on a network that the fuzzer controls, and checks all safety invariants
+//! about members: S1 to S9.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

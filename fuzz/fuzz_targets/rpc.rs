@@ -1,5 +1,9 @@
 //! Fuzzes the server port: connection headers, frames, requests, responses, snapshot streams and
 //! enrollment. Also fuzzes the diagnostic connections between agents, which have the same frames.
+//!
+//! No message passes without the gossip key. Messages survive a round trip. `auto_encrypt` issues
+//! no reserved name. No changed credential, grant or receipt verifies. Only a server's signature
+//! gets a whole report.
 #![no_main]
 
 use net_tokio::{

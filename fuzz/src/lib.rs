@@ -1,6 +1,9 @@
 //! Code that the fuzz targets share: [`frames`] adds valid heads and checksums to arbitrary bytes,
 //! [`heap`] measures a node's memory, [`watched`] is a node whose outputs are all checked, and
 //! [`player`] passes recorded steps to it. [`parsers`] runs the parsers of one target.
+//!
+//! The fuzzed nodes have small size limits on purpose. The recorded input would never reach larger
+//! limits, so the code that enforces them would go untested.
 
 #[cfg(feature = "whole")]
 pub mod agent;

@@ -1,4 +1,12 @@
 //! Targets that consist of several parsers. The first byte of an input chooses one of them.
+//!
+//! These are the targets `x509`, `acme`, `rpc`, `xds`, `consul`, `snapshot` and `registration`. One
+//! input may use 8 MiB of heap memory. The target adds the checksums and signatures that the parser
+//! needs, because random input would never get past them. At startup, the target generates valid
+//! seed inputs, and fails if one is refused.
+//!
+//! If a parser is private to its crate, its checks are beside it in a file named `fuzz_tests.rs`.
+//! `net-tokio/src/fuzzing.rs` exports these checks with the Cargo feature `fuzzing`.
 
 use std::{env, fs, path::PathBuf};
 

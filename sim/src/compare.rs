@@ -2,6 +2,15 @@
 //! numbers.
 //!
 //! Guarantee: the table does not depend on the number of threads.
+//!
+//! # Columns of the table
+//!
+//! The columns `false/node-h` and `false` count the reports that a healthy member has failed, per
+//! node and hour and in total. `at healthy` counts those that came from a healthy member.
+//! `failed live/run` counts the failure reports about any process that had not ended. `formed` and
+//! `converged` are the times until all members agree, after the start and after the last fault, in
+//! the slowest seed. `-` means that they did not agree in time, or that there is nothing to
+//! measure.
 
 use std::fmt::Write as _;
 

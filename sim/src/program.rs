@@ -24,9 +24,9 @@ pub enum Signatures {
     /// Not at all, as in a cluster without `init`.
     #[default]
     Off,
-    /// They sign, but accept everything.
+    /// They sign, but accept everything, as in an upgraded cluster.
     Sign,
-    /// They sign and enforce from the start.
+    /// They sign and enforce from the start, as in a cluster from `init`.
     Enforce,
     /// They begin to sign one by one. Then enforcement is turned on, off and on again.
     Switch,

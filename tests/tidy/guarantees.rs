@@ -1,56 +1,51 @@
-//! Checks that each guarantee in docs/internals/guarantees.md names an existing test, script or
-//! simulator invariant that verifies it.
+//! Checks that each guarantee in tests/guarantees.txt names a check that exists, and that the
+//! simulator's doc comments describe its invariants.
 
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
-use super::{Source, root, sources};
+use super::{Source, manual::has_heading, root, sources};
 
-/// The pages of the manual that must each have rows in the table of `guarantees.md`.
-const PAGES: [&str; 32] = [
-    "../concepts/architecture.md",
-    "../concepts/consistency.md",
-    "../concepts/outages.md",
-    "../concepts/service-mesh.md",
-    "../getting-started/secure-cluster.md",
-    "../guides/access.md",
-    "../guides/auth-methods.md",
-    "../guides/backups.md",
-    "../guides/datacenters.md",
-    "../guides/enable-acls.md",
-    "../guides/external-services.md",
-    "../guides/locks.md",
-    "../guides/monitoring.md",
-    "../guides/moving-from-consul.md",
-    "../guides/proxy.md",
-    "../guides/recovery.md",
-    "../guides/servers.md",
-    "../guides/services.md",
-    "../guides/store.md",
-    "../guides/suggest-services.md",
-    "../guides/tag-override.md",
-    "../reference/acl-policies.md",
-    "../reference/acl-rules.md",
-    "../reference/agent.md",
-    "../reference/envoy-reference.md",
-    "../reference/from-consul.md",
-    "../reference/kv.md",
-    "../reference/limits.md",
-    "../reference/mesh-reference.md",
-    "../reference/services-reference.md",
-    "../reference/snapshots.md",
-    "../reference/web-ui.md",
-];
+/// A group or a guarantee in tests/guarantees.txt, with the indented lines below it.
+struct Entry<'a> {
+    line: usize,
+    is_group: bool,
+    /// The name and the value of each indented line.
+    fields: Vec<(&'a str, &'a str)>,
+}
 
-/// The files in which to look up the tests and simulator invariants that `guarantees.md` names.
+fn entries(text: &str) -> Vec<Entry<'_>> {
+    let mut entries: Vec<Entry<'_>> = Vec::new();
+    for (line, number) in text.lines().zip(1..) {
+        if line.trim().is_empty() || line.starts_with('#') {
+            continue;
+        }
+        match entries.last_mut() {
+            Some(entry) if line.starts_with(' ') => {
+                let field = line.trim();
+                entry.fields.push(field.split_once(": ").unwrap_or((field, "")));
+            }
+            _ => {
+                let is_group = line.starts_with('[');
+                entries.push(Entry { line: number, is_group, fields: Vec::new() });
+            }
+        }
+    }
+    entries
+}
+
+/// The files in which to look up the tests and invariants that the guarantees name.
 struct Repository {
     sources: Vec<Source>,
-    /// The text of docs/internals/simulator.md.
-    simulator: String,
+    /// The invariants that a doc comment of the simulator describes.
+    invariants: BTreeSet<String>,
 }
 
 impl Repository {
     fn read() -> Self {
-        Self { sources: sources(), simulator: read("simulator.md") }
+        let sources = sources();
+        let invariants = simulator(&sources).flat_map(described_invariants);
+        let invariants = invariants.map(String::from).collect();
+        Self { sources, invariants }
     }
 
     fn has_test(&self, path: &str, name: &str) -> bool {
@@ -62,86 +57,151 @@ impl Repository {
         attributes.any(|a| a == "#[test]" || a.starts_with("#[tokio::test"))
     }
 
-    fn has_invariant(&self, name: &str) -> bool {
-        let literal = format!("\"{name}\"");
-        let simulator = self.sources.iter().filter(|s| s.is_in("sim/") && !s.is_test());
-        let mut rows = self.simulator.lines().filter_map(|line| cells(line).first().copied());
-        rows.any(|cell| quoted(cell).any(|documented| documented == name))
-            && simulator.flat_map(Source::code).any(|(_, line)| line.contains(&literal))
-    }
-
     fn has_check(&self, check: &str) -> bool {
         match check.split_once("::") {
             Some((path, name)) => self.has_test(path, name),
             None if check.starts_with("scripts/") => root().join(check).is_file(),
-            None => self.has_invariant(check),
+            None => self.invariants.contains(check),
         }
     }
 
-    /// Returns an error message for each row of the guarantees table that names no check or an
-    /// unknown one, and for each of `pages` that has no rows.
-    fn findings(&self, table: &str, pages: &[&str]) -> Vec<String> {
+    /// Returns an error message for each mistake in a text in the format of tests/guarantees.txt.
+    fn findings(&self, text: &str) -> Vec<String> {
         let mut findings = Vec::new();
-        let mut missing = pages.to_vec();
-        // The header of the current group, which links to the pages that state its guarantees.
-        let mut header = "";
-        // Skip the table's header row and its separator.
-        for row in table.lines().filter(|line| line.starts_with('|')).skip(2) {
-            match cells(row)[..] {
-                [links, "", ""] if links.starts_with("**[") => header = links,
-                [guarantee, _, checks] if quoted(checks).next().is_some() => {
-                    missing.retain(|page| !header.contains(&format!("]({page})**")));
-                    let unknown = quoted(checks).filter(|check| !self.has_check(check));
-                    findings.extend(unknown.map(|check| format!("{guarantee}: no check {check}")));
+        let entries = entries(text);
+        for (position, Entry { line, is_group, fields }) in entries.iter().enumerate() {
+            let required = if *is_group { "page" } else { "check" };
+            if !fields.iter().any(|(name, _)| *name == required) {
+                findings.push(format!("{line}: it names no {required}"));
+            }
+            let has_guarantees = entries.get(position + 1).is_some_and(|next| !next.is_group);
+            if *is_group && !has_guarantees {
+                findings.push(format!("{line}: the group has no guarantees"));
+            }
+            for (name, value) in fields {
+                let exists = match (is_group, *name) {
+                    (true, "page") | (false, "see") => has_page(value),
+                    (false, "check") => self.has_check(value),
+                    (false, "time" | "limit") => true,
+                    _ => {
+                        findings.push(format!("{line}: `{name}` is not allowed here"));
+                        continue;
+                    }
+                };
+                if !exists {
+                    findings.push(format!("{line}: {value} does not exist"));
                 }
-                _ => findings.push(format!("{row} names no check")),
             }
         }
-        findings.extend(missing.iter().map(|page| format!("{page} has no rows")));
         findings
     }
 }
 
-fn read(page: &str) -> String {
-    fs::read_to_string(root().join("docs/internals").join(page)).expect("a page of the manual")
+/// Whether a page exists, and also its section if `link` has an anchor.
+fn has_page(link: &str) -> bool {
+    let (page, anchor) = link.split_once('#').unwrap_or((link, ""));
+    has_heading(&root().join(page), anchor)
 }
 
-/// The cells of a table's row. Other lines have none.
-fn cells(line: &str) -> Vec<&str> {
-    let inner = line.strip_prefix('|').and_then(|rest| rest.strip_suffix('|'));
-    inner.into_iter().flat_map(|inner| inner.split('|')).map(str::trim).collect()
+/// The simulator's source files, without its tests.
+fn simulator(sources: &[Source]) -> impl Iterator<Item = &Source> {
+    let is_simulator = |s: &&Source| s.is_in("sim/src/") || s.is_in("sim/agent/src/");
+    sources.iter().filter(is_simulator).filter(|s| !s.is_test())
 }
 
-/// The Markdown code spans in `text`, without their backticks.
-fn quoted(text: &str) -> impl Iterator<Item = &str> {
-    text.split('`').skip(1).step_by(2)
+/// The invariants that a file describes. A description begins with the name in backticks and a
+/// colon. It is an item below the heading `# Invariants` of the module's comment, or the comment of
+/// a variant of the enum `Invariant`.
+fn described_invariants(source: &Source) -> Vec<&str> {
+    let lines = source.lines.iter().map(String::as_str);
+    let section = lines.clone().skip_while(|line| *line != "//! # Invariants");
+    let items = section.filter_map(|line| line.strip_prefix("//! - `"));
+    let from_enum = lines.skip_while(|line| *line != "pub enum Invariant {");
+    let body = from_enum.take_while(|line| *line != "}");
+    let variants = body.filter_map(|line| line.strip_prefix("    /// `"));
+    let descriptions = items.chain(variants).filter_map(|text| text.split_once("`: "));
+    descriptions.map(|(name, _)| name).collect()
+}
+
+/// The invariants in a file's constant tables: its lists of invariants, and its lists of drills,
+/// in which each row has the name of an invariant.
+fn listed_invariants(source: &Source) -> Vec<&str> {
+    let mut names = Vec::new();
+    let mut is_in_table = false;
+    for (_, line) in source.code() {
+        let is_constant = line.starts_with("const ") || line.starts_with("pub const ");
+        if is_constant && line.ends_with('[') {
+            is_in_table = line.contains("INVARIANTS: ") || line.contains("Drill");
+        } else if line == "];" {
+            is_in_table = false;
+        } else if is_in_table {
+            names.extend(line.split('"').nth(1));
+        }
+    }
+    names
 }
 
 #[test]
 fn each_guarantee_has_a_check() {
-    let findings = Repository::read().findings(&read("guarantees.md"), &PAGES);
-    assert!(findings.is_empty(), "docs/internals/guarantees.md:\n{}", findings.join("\n"));
+    let text = fs::read_to_string(root().join("tests/guarantees.txt")).expect("the guarantees");
+    assert!(entries(&text).len() > 400, "the guarantees were not found");
+    let findings = Repository::read().findings(&text);
+    assert!(
+        findings.is_empty(),
+        "at these lines of tests/guarantees.txt:\n{}",
+        findings.join("\n")
+    );
 }
 
 #[test]
-fn missing_checks_are_found() {
+fn each_described_invariant_is_in_the_code_of_the_simulator() {
     let repository = Repository::read();
-    for (checks, count) in [
-        ("`lost-write`, `scripts/try-proxy`, `tests/tidy/mod.rs::no_leftovers`", 0),
-        ("`lost-write`, `lost-nothing`", 1),
-        // `heal` appears in the simulator's docs and sources, but as a keyword of its scenario
-        // files and not as an invariant.
-        ("`heal`", 1),
-        ("`scripts/try-nothing`", 1),
-        ("`tests/tidy/mod.rs::nothing`, `tests/nothing.rs::no_leftovers`", 2),
+    let code = simulator(&repository.sources).flat_map(Source::code);
+    let code = String::from_iter(code.map(|(_, line)| line));
+    let is_missing = |name: &&String| !code.contains(&format!("\"{name}\""));
+    let missing = Vec::from_iter(repository.invariants.iter().filter(is_missing));
+    assert!(missing.is_empty(), "doc comments describe invariants that are gone: {missing:?}");
+}
+
+#[test]
+fn each_listed_invariant_of_the_simulator_is_described() {
+    let repository = Repository::read();
+    let listed = BTreeSet::from_iter(simulator(&repository.sources).flat_map(listed_invariants));
+    for name in ["lost-write", "host-works", "check-pace", "overload", "archive", "claim-order"] {
+        assert!(listed.contains(name), "the table with {name} was not found");
+    }
+    let is_missing = |name: &&str| !repository.invariants.contains(*name);
+    let missing = Vec::from_iter(listed.into_iter().filter(is_missing));
+    assert!(missing.is_empty(), "no module describes these below `# Invariants`: {missing:?}");
+}
+
+#[test]
+fn mistakes_in_the_guarantees_are_found() {
+    let repository = Repository::read();
+    let group = "[A]\n  page: ARCHITECTURE.md#core\n";
+    for (fields, count) in [
+        ("check: lost-write, check: S2-resurrection, time: 1 s, limit: none", 0),
+        ("check: scripts/try-proxy, check: tests/tidy/mod.rs::no_leftovers, see: README.md", 0),
+        ("check: lost-write, check: lost-nothing", 1),
+        // The simulator's sources describe these words, but as a step and as a keyword.
+        ("check: heal, check: mesh", 2),
+        ("check: scripts/try-nothing", 1),
+        ("check: tests/tidy/mod.rs::nothing, check: tests/nothing.rs::no_leftovers", 2),
         // `root` exists, but is a helper function and not a test.
-        ("`tests/tidy/mod.rs::root`", 1),
-        // Two errors: the row names no test in backticks, which also leaves `a.md` without a valid
-        // row.
-        ("by hand", 2),
+        ("check: tests/tidy/mod.rs::root", 1),
+        ("time: 1 s", 1),
+        ("check: lost-write, chek: lost-write, page: README.md", 2),
+        ("check: lost-write, see: NOTHING.md, see: README.md#nothing, see: docs", 3),
     ] {
-        let table = format!("| G | B | C |\n|-|-|-|\n| **[A](a.md)** | | |\n| a | | {checks} |\n");
-        assert_eq!(repository.findings(&table, &["a.md"]).len(), count, "{checks}");
-        assert_eq!(repository.findings(&table, &["a.md", "b.md"]).len(), count + 1, "{checks}");
+        let text = format!("{group}A guarantee.\n  {}\n", fields.replace(", ", "\n  "));
+        assert_eq!(repository.findings(&text).len(), count, "{fields}");
+    }
+    let guarantee = "A guarantee.\n  check: lost-write\n";
+    for (text, finding) in [
+        (format!("[A]\n{guarantee}"), "1: it names no page"),
+        (format!("[A]\n  page: NOTHING.md\n{guarantee}"), "1: NOTHING.md does not exist"),
+        (format!("{group}{group}{guarantee}"), "1: the group has no guarantees"),
+    ] {
+        assert_eq!(repository.findings(&text), [finding]);
     }
 }

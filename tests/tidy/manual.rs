@@ -69,7 +69,7 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Whether a document has a heading with this anchor. The empty anchor is the top of the file.
-fn has_heading(path: &Path, wanted: &str) -> bool {
+pub(super) fn has_heading(path: &Path, wanted: &str) -> bool {
     let Ok(text) = fs::read(path) else { return false };
     let text = String::from_utf8_lossy(&text);
     let mut headings = prose(&text).filter(|line| line.starts_with('#'));

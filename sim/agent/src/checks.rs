@@ -1,4 +1,24 @@
 //! The record of a run, and the invariants that hold at all times.
+//!
+//! # Invariants
+//!
+//! The module `conditions` says when a time bound applies, and which hosts are spared by a fault.
+//!
+//! - `not-linearizable`: The KV reads and writes of all HTTP clients are linearizable, also in the
+//!   default mode.
+//! - `written-twice`: A retried write is applied only once: each written value appears at one
+//!   index, and `?cas=0` on a new key never returns `false`.
+//! - `two-holders`: No two clients hold the lock while their sessions last.
+//! - `stable-leader`: A leader keeps its Raft term until an operator transfers the leadership, or
+//!   until its host is no longer spared. Overload, a slow disk and a fault of one follower cause no
+//!   election. Time bound: 1 s for the transfer.
+//! - `deleted-token`: Once an agent has refused a deleted token, the token never works there again,
+//!   even after the agent has crashed.
+//! - `quiet-log`: While the cluster has no fault, agents log no warning or error, except about
+//!   health checks and a snapshot schedule that is set twice. While a server's WAN port is blocked,
+//!   the only further warning is that of a refuted suspicion in the WAN pool. Scenarios with a
+//!   second datacenter (`wan`), a clock step (`clock`) or a power failure between disk operations
+//!   (`tear`) are exempt.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +36,8 @@ use crate::{
     scenario::Step,
 };
 
-/// All invariants. docs/internals/simulator.md says what they mean.
+/// The invariants that a long sweep must evaluate. The module that checks an invariant describes
+/// it.
 pub const INVARIANTS: [&str; 66] = [
     "foreign-instance",
     "empty-answer",
@@ -128,7 +149,8 @@ pub struct Outcome {
     /// The virtual duration of the run, not counting the time that `outage` steps skip.
     pub elapsed: Duration,
     /// A hash of everything that clients have seen and when, which shows whether two runs were
-    /// identical. Log lines are left out, because they name random keys.
+    /// identical. Log lines are left out: they name private keys, for which the crypto library
+    /// `ring` takes its randomness from the kernel.
     pub hash: u64,
     /// The first failure, which ends the run.
     pub failure: Option<Failure>,

@@ -4,6 +4,26 @@
 //! therefore sets a deadline by which the cluster must have adapted. A client checks a time bound
 //! only if the deadlines of all hosts involved had passed before its request began. Until then, the
 //! bounds of `incident` apply.
+//!
+//! # When the time bounds are suspended
+//!
+//! - For 6 s after an agent or host dies or starts, an agent freezes or continues, a link or port
+//!   is blocked, or a burst of writes ends.
+//! - For 15 s after a link is repaired, an address changes, a disk fills, gets space or is fast
+//!   again, an agent was told to stop, the clocks jump, or a snapshot is restored.
+//! - For 60 s after the cluster is rebuilt from a snapshot with `quorate init -restore`.
+//!
+//! Time bounds are not checked on a host with packet loss, a small MTU or a slow disk, or with TLS
+//! and a clock that is wrong by more than a minute. A burst of writes suspends those that need the
+//! servers. A limited bandwidth suspends none. Invariants without a time bound hold at all times.
+//!
+//! # Terms
+//!
+//! - An agent has *full service* if it reaches a server that is part of a quorum, and at most one
+//!   link or port is blocked.
+//! - A cluster is *calm* if it has no fault at all.
+//! - If faults hit only one host of a calm cluster, and leave a quorum, all other hosts are
+//!   *spared*.
 
 mod incident;
 mod migration;

@@ -1,4 +1,17 @@
 //! What must hold at every agent once the faults have ended.
+//!
+//! # Invariants
+//!
+//! - `no-leader`: The cluster has a leader again, so a write succeeds.
+//! - `catalog`: DNS and HTTP list exactly the healthy instances, also of the other datacenter.
+//! - `registration`: A service that was registered over HTTP is listed, unless it was deregistered,
+//!   or its check was left critical until `deregister_critical_service_after` removed it.
+//! - `voters`: All running servers are Raft voters, and no others.
+//! - `acl`: A token works if and only if it was not deleted and has not expired.
+//! - `intention`: Agents and proxies enforce the intention that was written last.
+//! - `certificate`: A service gets a valid certificate from the active CA.
+//! - `snapshot`: Each server has a recent scheduled snapshot, and no more snapshots than `retain`
+//!   allows. No power failure leaves a corrupt snapshot.
 
 use std::{collections::BTreeSet, time::UNIX_EPOCH};
 

@@ -1,4 +1,8 @@
 //! Generates a random scenario (a cluster and its faults) from a seed.
+//!
+//! Consecutive seeds cycle through all kinds of steps. One in five ordinary scenarios with several
+//! servers ends with 25 s in which the only fault is `aim`, which hits the current Raft leader,
+//! because the time bounds seldom apply while faults overlap.
 
 mod adoption;
 mod datacenters;

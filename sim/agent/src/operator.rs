@@ -1,4 +1,9 @@
 //! The requests of an operator.
+//!
+//! # Invariants
+//!
+//! - `operator`: The operator's commands for the cluster's setup, `snapshot save` and
+//!   `snapshot restore` succeed within 90 s.
 
 use std::time::Duration;
 

@@ -1,5 +1,14 @@
 //! Runs a scenario: starts the cluster, applies the steps, ends all faults, and checks that the
 //! cluster converges.
+//!
+//! A new cluster has 40 s to converge, and then the steps begin. Five seconds after the last step,
+//! all faults end, and the cluster has two minutes to converge again. Then the clients stop, and
+//! the cluster's network and disk activity must fall to idle levels.
+//!
+//! # Invariants
+//!
+//! - `exit`: No agent exits by itself, unless its disk is full or it has no address.
+//! - `panic`: Nothing panics.
 
 mod adoption;
 mod doctor;

@@ -1,6 +1,14 @@
 //! The language of scenario files: a line that describes the cluster, and one for each step.
 //!
 //! Any step can be removed without breaking the others. One that does not apply does nothing.
+//!
+//! `sim agent --words` prints the steps. These need more words:
+//!
+//! - `slow-disk n1 400` makes all blocking work on the host, such as a batch of writes with its
+//!   sync, take 400 ms longer.
+//! - `freeze n1 3000` lets the agent run no code for 3 s, as after SIGSTOP. Its clocks go on, and
+//!   its kernel accepts connections and data.
+//! - `age` lets days pass, in jumps of eight hours on all clocks.
 
 use std::{fmt, ops::RangeInclusive};
 
@@ -208,8 +216,48 @@ impl Step {
     }
 }
 
-/// The features that the first line of a scenario can enable. docs/internals/simulator.md describes
-/// each.
+/// The features that keywords at the end of a scenario's first line can enable:
+///
+/// - `acl` turns on ACLs with the default policy deny.
+/// - `tls` turns on `auto_encrypt`.
+/// - `mesh` adds two sidecar proxies.
+/// - `steady`, together with `mesh`, keeps intentions and instances unchanged, so that each choice
+///   of an instance can be judged.
+/// - `wan` adds the server of a second datacenter, and `replication` gives that server an ACL
+///   replication token.
+/// - `nat` puts NAT and a published gossip port in front of the last client.
+/// - `foreign` adds a host of another cluster with the same gossip key.
+/// - `snapshots` schedules snapshots, one of which the step `restore` uses.
+/// - `packed` sets a low `limits.catalog_max_size`, so that agents keep catalog records in their
+///   compact encoding, as in a large catalog.
+/// - `invite` sets hosts up with `quorate init`, with `quorate join TOKEN`, or with an invitation
+///   in their configuration. Half of the hosts have a power failure during the setup. It implies
+///   `acl` and `tls`, and turns `wan` off.
+/// - `trusting`, together with `invite` or `operator`, creates the cluster with
+///   `init -enforce=false`, so that host policies are not enforced. The drills `dishonest-client`,
+///   `dishonest-gossip`, `false-failures` and `replayed-removal` fail with it.
+/// - `enforced`, together with `trusting`, turns the enforcement of host policies on with
+///   `hosts -enforce` once the cluster runs.
+/// - `journal` adds clients that undo changes, purge old values, wait for transactions that span
+///   prefixes, and read the journal with limited tokens.
+/// - `outages` gives each host a separate service and the default `retry_interval`, and has clients
+///   that never write. `sim agent --outages` generates such scenarios.
+/// - `consul` runs a live migration from a simulated Consul cluster (`run::migration`).
+/// - `doctor` keeps the faults in place, and checks what `quorate doctor` reports (`run::doctor`).
+/// - `drills` runs drills, which test one fault at a time, in place of the usual clients
+///   (`run::drills`).
+/// - `operator` has a simulated operator in place of the usual clients, two spare machines, and one
+///   machine for another cluster (`run::procedures`). Of the other keywords, only `mesh`,
+///   `trusting` and `enforced` combine with it.
+/// - `adopt` has an operator who adopts the cluster (`run::adoption`). It implies `foreign`, and
+///   turns `wan` off.
+/// - `keyless` leaves out the gossip key.
+/// - `own-ca` uses certificate files from the operator's own CA in place of `auto_encrypt`.
+/// - `rekeying` has a thief, and an operator who replaces all secrets (`run::adoption::rekeying`).
+///   It implies `invite` and `adopt`.
+/// - `datacenters` has a second secure datacenter in place of the usual clients (`run::sites`).
+///   `third` adds a third one, and with `handmade` their federation was set up by hand at first. No
+///   other keyword combines with `datacenters`.
 pub(crate) const FEATURES: [&str; 26] = [
     "acl",
     "tls",

@@ -3,6 +3,10 @@
 //! Removing any part changes the timing of a whole run, so a failure that needs a race usually
 //! disappears even if the part has nothing to do with it. When no candidate fails with the seed of
 //! the scenario, each candidate therefore gets more chances with other seeds.
+//!
+//! Steps, features, hosts and pauses are removed for as long as the same invariant fails with a
+//! similar message. A candidate is tried with up to seven other seeds, so the result may have
+//! another seed than the original.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,16 @@
 //! The programs that use the cluster. They run on each host, all the time.
+//!
+//! On each host, clients read and write KV keys, compete for a lock, and run jobs whose sessions
+//! have health checks. They register services that come, change and go, write external nodes at any
+//! agent, and look all of them up.
+//!
+//! # Invariants
+//!
+//! Each submodule describes the invariants that its clients check.
+//!
+//! - `empty-answer`: A service stays in DNS during upgrades, reloads and gossip key rotations,
+//!   unless all agents are down at once (docs/guides/operating.md), or its agent gets a second
+//!   SIGTERM.
 
 mod access;
 mod competition;

@@ -1,4 +1,8 @@
 //! The kinds of scenarios that `sim sweep` can generate, one scenario per seed.
+//!
+//! A sweep of 100 seeds or more also has coverage goals: situations that at least one run must
+//! reach, such as a refutation or a merge. The sweep fails if it misses a goal, because it then
+//! tests less than it should.
 
 mod bootstrap;
 mod clusters;
@@ -13,7 +17,7 @@ use crate::{generate::generate, scenario::Scenario};
 /// Which scenarios a sweep generates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Aim {
-    /// Every fault kind, clusters of all kinds.
+    /// Every kind of fault and of cluster. Some unencrypted scenarios also have one forged packet.
     #[default]
     Everything,
     /// Servers that form a bootstrap quorum, with faults during the formation.

@@ -22,14 +22,18 @@ use sim_agent::{
 use super::{Error, SeedFlags, find, out::print_lines, show, shown, stopwatch};
 
 /// A sweep of at least this many seeds fails unless it has applied every kind of scenario step and
-/// evaluated every invariant.
+/// evaluated every invariant. Exempt are `exit`, `panic`, `operator`, and the steps and invariants
+/// of drills, `--outages`, `doctor` and other profiles.
 const COMPLETE_SWEEP: u64 = 100;
 
 /// The state of the clusters that `quorate doctor` has to diagnose.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(super) enum DoctorCase {
+    /// One lasting fault each. 15 consecutive seeds have all kinds.
     Faults,
+    /// Well-configured clusters. Odd seeds lose 5% of all packets.
     Healthy,
+    /// Ordinary scenarios, after which no fault may be found.
     Recovered,
 }
 
@@ -38,7 +42,9 @@ pub(super) enum DoctorCase {
 pub(super) struct AgentFlags {
     #[command(flatten)]
     range: SeedFlags,
-    /// Features of the scenarios. Default: the profile that earlier releases gave to each seed.
+    /// Features of the scenarios. Default: `basic` for seeds below 1000, and `operations` for all
+    /// others. It combines with --dense, --only and --doctor recovered. The other flags that select
+    /// scenarios have generators of their own.
     #[arg(long, value_enum, value_name = "NAME")]
     #[arg(conflicts_with_all = ["drills", "days", "links", "outages"])]
     profile: Option<Profile>,
@@ -51,7 +57,8 @@ pub(super) struct AgentFlags {
     /// Test `quorate doctor`: with one lasting fault per seed, with none, or after faults.
     #[arg(long, value_enum, conflicts_with = "dense")]
     doctor: Option<DoctorCase>,
-    /// Run drills: one situation of the manual at a time, without other clients.
+    /// Run drills: one situation of the manual at a time, without other clients. 49 consecutive
+    /// seeds have every drill.
     #[arg(long, conflicts_with_all = ["dense", "doctor"])]
     drills: bool,
     /// Let each cluster live this long, with one action of an operator a day.

@@ -81,7 +81,8 @@ enum Command {
     Store {
         #[command(flatten)]
         range: SeedFlags,
-        /// Features of the runs. Default: the profile that earlier releases gave to each seed.
+        /// Features of the runs. Default: the size of the seed selects it, and small seeds have
+        /// `basic`.
         #[arg(long, value_enum, value_name = "NAME")]
         profile: Option<sim::store::Profile>,
         /// Print every event of the first seed, and run no other.

@@ -1,4 +1,7 @@
 //! Well-formed lies that chance would not find, because hashes and signatures must fit.
+//!
+//! They are signed with the host's key: leaves and records of other members, forbidden services,
+//! changed credentials, and keyring orders.
 
 use std::{collections::BTreeMap, sync::Arc};
 

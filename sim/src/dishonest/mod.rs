@@ -4,6 +4,13 @@
 //! that reach the host. It sends datagrams from any address, opens streams, and answers some of the
 //! streams that others open. Its messages are [generated](arbitrary) from the types of the
 //! protocol, are overheard ones with or without changes, or are [well-formed lies](lies).
+//!
+//! The step `lie n5 for 20s` runs this program on the client n5.
+//!
+//! All safety invariants hold while it lies, except that the host may sign any version of its own
+//! records. The liveness bounds apply once the lies have ended, because the program can cause false
+//! suspicions. Each of the patches `sim/bugs/signed-*.patch` removes one check of signatures, and
+//! `sweep --aim dishonest` finds it.
 
 mod arbitrary;
 mod connection;

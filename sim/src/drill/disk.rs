@@ -1,5 +1,16 @@
 //! Randomized tests of a server's Raft storage file and of saved snapshots, which compare them with
 //! a model in memory.
+//!
+//! # Invariants
+//!
+//! - `disk-content`: A server's Raft file has the same content as a reference model in memory.
+//! - `disk-cost`: Most small batches of changes take a single disk write.
+//! - `disk-atomic`: A power failure leaves all of a batch or nothing. A failed write can be
+//!   repeated.
+//! - `disk-damage`: A damaged write on disk is reported as corruption if later writes were
+//!   acknowledged, because it then cannot be a write that a crash has interrupted.
+//! - `archive`: A saved snapshot reads back, unless it is truncated or changed. Its keys, counts
+//!   and ACLs can be read without a restore.
 
 mod contents;
 

@@ -3,6 +3,17 @@
 //! Under the random, overlapping faults of `sim sweep`, almost any delay or refusal is allowed. In
 //! a drill, the outcome, its time and its cost are known, so they are checked closely. The seed
 //! chooses the cluster, the order of the drills, and their parameters.
+//!
+//! After each drill, the cluster must be healthy again. The exact bounds are in the code of each
+//! drill. The bounds on traffic are measured values plus a margin. A drill that hits a failure in
+//! `tests/known-failures.txt` ends the run of its seed, which counts as failed only with
+//! `--strict`.
+//!
+//! # Invariants
+//!
+//! The modules `raft`, `disk` and `gossip` describe the invariants of their drills.
+//!
+//! - `startup`: The cluster is healthy before its first drill.
 
 /// Ends the drill unless the condition holds.
 macro_rules! ensure {

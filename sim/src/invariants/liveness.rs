@@ -3,6 +3,9 @@
 //! Twice a second the simulator takes a snapshot of all member lists (a [`Look`]), and says how
 //! long the nodes have been free of faults. The checks compare only nodes of one cluster, so no
 //! node is blamed for a member that it was never told about.
+//!
+//! The bounds are checked in clusters of up to 256 nodes. They hold only for quorate's constants,
+//! so they are not checked with `--profile memberlist`.
 
 use std::collections::BTreeMap;
 

@@ -9,6 +9,12 @@
 //! remembers at which version each member failed or left, even after the node has reaped that
 //! member, so that it notices when old gossip brings a dead member back (S2). Here an observer is
 //! the process that holds a list, and a subject is a member in that list.
+//!
+//! To prove that it can fail, each invariant has a test in `tests.rs` that violates it.
+//!
+//! To save CPU time, clusters above 64 nodes are checked less often. Each node's member list is
+//! checked every 20 s (every 50 s with 10,000 nodes), and one in 64 packets is checked for
+//! `S5-self-accusation`.
 
 pub mod liveness;
 mod outputs;
@@ -27,55 +33,77 @@ pub use streams::StreamReader;
 pub use user::{EventKey, Events};
 
 /// An invariant of the protocol.
+///
+/// A member's version consists of a generation, which rises with each start, and an incarnation,
+/// which rises with each refutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
-    /// The version that a node stores for a member never goes down, until the member is reaped.
+    /// `S1-version-goes-down`: The version that a node stores for a member never goes down until
+    /// that member is reaped. A restarted node begins above all its earlier versions.
     S1,
-    /// A member that failed or left becomes alive only in a higher version, even after pruning.
+    /// `S2-resurrection`: A failed member becomes alive only in a higher version, and a member that
+    /// left only in a later generation. That holds even after the member was pruned. A forged leave
+    /// counts only until the node enforces signatures.
     S2,
-    /// No node knows a higher version of a member than that member has published itself.
+    /// `S3-foreign-version`: No node lists a member in a version that the member itself has not
+    /// created.
     S3,
-    /// A member never has two different records with the same version.
+    /// `S4-two-contents`: Two records of one member with the same version have the same content.
     S4,
-    /// A node never says that it is suspect or failed itself.
+    /// `S5-self-accusation`: A node never says that it is suspect or failed itself.
     S5,
-    /// A member refutes a suspicion with a higher version of its record, which never wraps around.
+    /// `S6-weak-refutation`: A refutation has a higher version than the suspicion, and is sent as
+    /// soon as the disk allows. The version never wraps around.
     S6,
-    /// Membership events come in a valid order, and replaying them gives the member list.
+    /// `S7-events`: Replaying the membership events that a node has emitted gives exactly that
+    /// node's member list. The events come in a valid order.
     S7,
-    /// Nodes keep their limits on datagram size, streams, queues and members.
+    /// `S8-cap`: Members, queues, streams and packets stay within their limits.
     S8,
-    /// With encryption, replayed, forged or damaged packets have no effect.
+    /// `S9-replay`: With encryption, forged, damaged and replayed packets have no effect.
     S9,
-    /// No input causes a panic.
+    /// `S10-panic`: No input causes a panic.
     S10,
-    /// No two bootstrap quorums share a voter, and no server forgets its promise to join one.
+    /// `S11-quorum`: No two bootstrap quorums (sets of initial Raft voters) share a voter, and no
+    /// server forgets that it has promised to be a voter.
     S11,
-    /// A user event is delivered at most once, and the events' Lamport clock never goes back.
+    /// `S12-events-told`: A user event is delivered once to each process. The Lamport clock of the
+    /// events never goes back.
     S12,
-    /// A catalog lists a service on a member only if that member has registered it.
+    /// `S13-foreign-service`: A catalog has only services that their owners have registered.
     S13,
-    /// No node lists a member of another cluster.
+    /// `S14-foreign-member`: No node lists a member of another cluster. Hosts that start as
+    /// `foreign` form a second cluster.
     S14,
-    /// A node that enforces signatures believes no client what only servers may say.
+    /// `S15-servers-only`: A node that enforces signatures believes no client about who is a
+    /// server, who leads, the bootstrap quorum or the gossip keys.
     S15,
-    /// A node that enforces signatures believes a host only about itself, and within its policy.
+    /// `S16-beyond-policy`: A node that enforces signatures shows a host only under its own name,
+    /// with the services that it may announce, within its quota, and not after its eviction. No
+    /// client makes another member leave.
     S16,
-    /// With signatures, a service disappears or gets an older content only through its owner.
+    /// `S17-service-lost`: With signatures, a service of a live member disappears or gets an older
+    /// content only through that member, also while enforcement is turned on or off. A restarted
+    /// node may drop it for a leave of that member until its first catalog sync ends.
     S17,
-    /// All members see a join in time.
+    /// `L1-join`: All members list a new member within 5 s of its join, at up to 20% packet loss.
     L1,
-    /// All members notice a failure in time.
+    /// `L2-detection`: No member lists a killed process as alive after 1 s, or a host without power
+    /// after 6 s. If the cluster was already disturbed before the failure, the limit is 60 s.
     L2,
-    /// After a fault ends, every running node is alive again in all member lists within a deadline.
+    /// `L3-merge`: 15 s after the last disturbance, every running node is alive in all lists that
+    /// have it.
     L3,
-    /// A running and reachable node does not stay failed, whatever happens to others.
+    /// `L4-stays-failed`: Two nodes that have been undisturbed for 60 s do not list each other as
+    /// failed, whatever happens to other nodes.
     L4,
-    /// All member lists become equal within a deadline.
+    /// `L5-digest`: All members have the same list 5 s after the last change.
     L5,
-    /// A graceful leave is not reported as a failure.
+    /// `L6-leave`: A member that left gracefully is not reported as failed.
     L6,
-    /// In time, every catalog has exactly the services that each live member has registered.
+    /// `L7-catalog`: 5 s after the last change, every catalog has exactly the services that each
+    /// live member has registered. The bound is 15 s with members of an older version, or with more
+    /// than 10% packet loss.
     L7,
 }
 

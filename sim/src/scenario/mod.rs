@@ -3,6 +3,18 @@
 //! Guarantees: a scenario prints to a text that parses to the same scenario. Every number has a
 //! limit, so no text can use up memory or time. Errors name line, column and what was expected.
 //! Every step works in every state, so the shrinker can remove any other step.
+//!
+//! `sim list --words` prints every step, expectation and goal with an example. Some rules are not
+//! obvious:
+//!
+//! - `false-failed` looks only at the reporting node, the reported node and the path between them.
+//!   A fault of a third node does not excuse a false report.
+//! - The step `join` works like the setting `retry_join`, so the other side may refuse it as coming
+//!   from another cluster. The simulator then forces the join, as an operator would with
+//!   `quorate join`, in three cases: the servers may have formed two quorums, all members without
+//!   cluster IDs are down, or another host has the only server's name. Until that forced join, the
+//!   liveness bounds hold only within each part of the cluster.
+//! - `forge` sends one forged, unencrypted packet, which a cluster with gossip encryption ignores.
 
 mod goals;
 mod keys;

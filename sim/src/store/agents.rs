@@ -3,6 +3,22 @@
 //! Each agent has three callers: tasks that send one request at a time to the servers. One updates
 //! the agent's copy, one uses tokens, and one creates, changes and deletes them. Only some runs
 //! have agents.
+//!
+//! Those are the seeds that end in 0, 3, 6 or 7. They have three agents, each of which keeps an ACL
+//! replica: a local copy of the tokens, policies and intentions. The agents sometimes restart with
+//! an outdated replica, and can be partitioned from the leader.
+//!
+//! # Invariants
+//!
+//! - `deleted-token`: Nothing is allowed with a token once its deletion was acknowledged, or once
+//!   the server that answers knows of it. An agent's replica does not contain it either.
+//! - `wrong-rights`: Once a token or a policy was acknowledged, the leader allows what it says, and
+//!   nothing else.
+//! - `wrong-copy`: Each time the leader has answered an agent, the agent's replica equals the
+//!   leader's state.
+//! - `older-copy`: A replica never goes back to an earlier state.
+//! - `old-copy`: After the faults, all replicas have caught up.
+//! - `refused-change`: The leader refuses no valid change.
 
 use std::{
     sync::Arc,

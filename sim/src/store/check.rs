@@ -7,6 +7,26 @@
 //! So the checker need not search for a valid order. It tracks the highest Raft index that any
 //! client has been told. A request notes that index as its floor when it begins. A write must then
 //! get a higher index, and a consistent read must see at least the floor.
+//!
+//! # Invariants
+//!
+//! Each invariant is named after the failure that it reports, and its text says what must hold.
+//!
+//! - `write-order`: Each write's response names its Raft index, which is higher than that of
+//!   everything that was acknowledged before the write began.
+//! - `stale-read`: A consistent read sees everything that was acknowledged before it began. With
+//!   `write-order`, that makes the history linearizable.
+//! - `not-expired`: At the end, no key is left whose TTL has expired.
+//! - `woken-early`: A blocking query does not return before there is a change.
+//! - `not-woken`: A blocking query returns when there is a change.
+//! - `lost-write`: Nothing that was acknowledged is missing at the end.
+//! - `refused-write`: A write that was refused never appears.
+//! - `written-twice`: A write is applied exactly once, however often its client retries it, and
+//!   each retry gets the response of the first attempt.
+//! - `two-holders`: No two clients can believe that they hold the lock.
+//! - `lock-index`: The lock's `LockIndex` grows.
+//! - `lock-without-session`: A lock ends with its session.
+//! - `log-agreement`: All servers have the same state at the same index.
 
 use std::{collections::BTreeMap, rc::Rc};
 

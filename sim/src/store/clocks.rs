@@ -2,6 +2,15 @@
 //!
 //! One key has a TTL that is longer than the run and shorter than a clock step, so it expires only
 //! if a step is mishandled. The clients' keys have TTLs of less than a second.
+//!
+//! With `--profile clock-steps`, seeds that end in 3 or 7 have clock steps instead of crashes and
+//! partitions. Three times in a run, the wall clock of one server or of all servers jumps by hours.
+//! The leader also changes.
+//!
+//! # Invariants
+//!
+//! - `wrong-ttl`: In spite of the clock steps, a key with a TTL of ten minutes is still there at
+//!   the end, and has the right time left.
 
 use store::{
     server::{Call, Request},

@@ -3,6 +3,13 @@
 //! An operator writes all intentions for a destination at once, as one config entry, here called a
 //! document. A document's number encodes its contents. The checker can therefore tell which
 //! document an agent's replica has, and whether it is complete.
+//!
+//! # Invariants
+//!
+//! - `old-rules`: If an agent requests an update of its replica after a config entry with
+//!   intentions was acknowledged, the replica gets that version of the entry, or a later one.
+//! - `mixed-rules`: An agent applies the intentions of one version of a config entry, never a
+//!   mixture of two, even after a restart and without a server.
 
 use std::collections::BTreeMap;
 

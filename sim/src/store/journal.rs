@@ -1,7 +1,11 @@
 //! What must hold for the journal of changes, on every server and under all faults.
 //!
-//! - `journal-replay`: a listing of the keys, with the later entries applied, equals the store.
-//! - `journal-entry`: each acknowledged write has exactly one entry, which names its author.
+//! # Invariants
+//!
+//! - `journal-replay`: On every server, the keys at an earlier index plus the later entries of the
+//!   journal equal the current keys. Only a recovery from a loss of quorum may cause a gap.
+//! - `journal-entry`: Each acknowledged value has exactly one entry in each server's journal, with
+//!   its index and an author.
 
 use std::collections::BTreeMap;
 

@@ -7,6 +7,26 @@
 //! a drill (`sim/src/drill/raft/cluster.rs`).
 //!
 //! A run depends only on its seed and its [`Profile`]. [`run`] prints nothing; `sim store` does.
+//!
+//! A run has one to five servers, which crash, lose power, are paused or partitioned, join, leave,
+//! or are lost permanently. Disks are slow, full, lost or restored from an old copy. Sometimes all
+//! servers but one lose their disks, and must not bootstrap a new cluster without the server that
+//! still has the data. One run in 25 uses the real file format, on a simulated block device that
+//! loses unsynced writes.
+//!
+//! Every client request goes through `store/src/client`, as in the agent. That module assigns write
+//! IDs, decides when to retry and when to give up, and builds the queries with which agents update
+//! their ACL replicas. To exercise the retries, the simulator often names the wrong server as the
+//! leader. An attempt times out after 1.5 s instead of the agent's 15 s, because a whole run lasts
+//! only 12 s.
+//!
+//! # Invariants
+//!
+//! The modules `check`, `journal`, `agents`, `intentions` and `clocks` describe the other
+//! invariants.
+//!
+//! - `no-progress`: After the faults, all clients get responses.
+//! - `behind`: After the faults, all servers have caught up.
 
 mod agents;
 mod check;

@@ -20,7 +20,8 @@ pub enum Profile {
     ClockSteps,
     /// Like `basic`, and links also lose most of their bandwidth, and deliver late duplicates.
     Congestion,
-    /// Like `clock-steps`, and ordinary entries and requests become jobs, some of which take long.
+    /// Like `clock-steps`, with transactions that read a tree. Ordinary entries and management
+    /// requests become jobs, which take up to 1.5 s.
     Jobs,
 }
 

@@ -3,6 +3,12 @@
 //!
 //! This simulation has no RPC. So where a client would ask a server to fire an event or to write a
 //! shared record, its process is lent the authority's key instead. A dishonest program never is.
+//!
+//! Every scenario and sweep also runs with `--signatures`, under the same invariants. With
+//! `--signatures switch`, enforcement is turned on, off and on again during the scenario's faults.
+//! Like an operator, the simulator turns it on only if that drops no running member. A scenario
+//! with agents of an older protocol version only signs. The steps `sign`, `enforce`, `limit` and
+//! `evict` make such changes at a chosen time.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -2,6 +2,14 @@
 //!
 //! Overlapping faults can excuse almost any delay. But while only one host of a calm cluster is
 //! hit, the manual makes promises to all other hosts from the first moment on.
+//!
+//! Those other hosts are *spared*, if the faults leave a quorum. For a spared host, the invariants
+//! `failover-time`, `stable-leader` and `dead-instance` apply without time to recover.
+//!
+//! A slow disk on one host, slow links and bursts of writes leave all hosts spared. Packet loss, a
+//! blocked link or port, lost connections and a changed address leave none spared, because a leader
+//! can then stay in office although some agents cannot reach it. `sim agent --links` checks the
+//! bounds for blocked links and ports.
 
 use std::time::Duration;
 

@@ -1,4 +1,16 @@
 //! What a live migration adds to the time bounds of requests that quorate forwards to Consul.
+//!
+//! Until the migration has finished, these invariants differ:
+//!
+//! - `unavailable`, `no-quorum` and `failover-time` apply on hosts that have moved to quorate,
+//!   while Consul has a leader. A slow Consul adds 6 s to the time bound, and 20 s are added once
+//!   the operator has asked for a handover.
+//! - `stale-read` applies on moved hosts, and needs a leader in both clusters. Only quorate's
+//!   leader can confirm that Consul still owns the data.
+//! - `fencing-token` demands that `LockIndex` grows, also across the handover. Conditional writes
+//!   are refused, because Consul lacks them.
+//! - `quiet-log` lets the leader warn of an aborted handover, and of a copy that has failed because
+//!   Consul was down.
 
 use std::time::Duration;
 

@@ -1,4 +1,13 @@
 //! Scenarios in which an operator adopts a running cluster, or rekeys one.
+//!
+//! `sim agent --profile adoption` cycles through an open cluster, one with a gossip key,
+//! `auto_encrypt` and ACLs, and one with its own CA in place of `auto_encrypt`. In a third of the
+//! seeds, commands are killed, and nothing else fails. The others have crashes, power failures,
+//! partitions, new leaders, and days that pass between the commands.
+//!
+//! `sim agent --profile rekeying` cycles through a late client that `rekey -finish` locks out, one
+//! for which the operator waits, and a run without faults. At the end, the operator restores a
+//! snapshot from before the rekeying, and one from its second phase.
 
 use crate::{
     random::Random,

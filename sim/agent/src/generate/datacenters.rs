@@ -1,4 +1,7 @@
 //! Scenarios in which an operator links two or three datacenters by invitation.
+//!
+//! The scenarios also have crashes, power failures, days that pass, and new gossip keys and agent
+//! CAs on either side of a partition. Each ends with the step `settle`.
 
 use crate::{
     random::Random,

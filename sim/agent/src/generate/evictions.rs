@@ -1,5 +1,7 @@
 //! Scenarios in which the simulated operator evicts a host while a voter is down, so that the
 //! rotation of the gossip key has to wait.
+//!
+//! After restarts, outages or further evictions, the voter returns, is evicted or is replaced.
 
 use crate::{
     random::Random,

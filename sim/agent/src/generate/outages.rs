@@ -1,4 +1,7 @@
 //! Scenarios in which agents lose sight of their cluster while its services stay healthy.
+//!
+//! They cut off groups of hosts with partitions and `firewall` steps, restart agents that are cut
+//! off, and also take hosts down for real.
 
 use crate::{
     random::Random,

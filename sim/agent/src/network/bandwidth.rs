@@ -3,6 +3,10 @@
 //! What a process writes to such a link waits in the send buffer of its socket. The connections
 //! take turns, one segment at a time, as with fair queuing. Bulk data thus delays what follows it
 //! on the same connection, and slows other bulk data, but datagrams pass at once.
+//!
+//! The step `throttle n1 20` gives the link of n1 20 Mbit/s in each direction. Each TCP connection
+//! has a send buffer of 512 KiB. A write below 2 KiB waits only for earlier data on its own
+//! connection.
 
 use std::{task::Waker, time::Duration};
 

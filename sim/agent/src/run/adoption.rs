@@ -7,6 +7,40 @@
 //! - `audit` checks the adopted cluster.
 //! - `rekeying` turns it into a rekeying, whose `thief` collects `loot`.
 //! - `shell` repeats commands.
+//!
+//! ```text
+//! servers 3 clients 2 seed 7 adopt keyless
+//! at 1s adopt n2 12      # `quorate adopt` is killed at its 12th write, and repeated
+//! at 2s abandon 0        # `adopt -abort` on each server that has joined
+//! at 3s adopt n1 111     # the power fails at the command's 12th write
+//! at 4s enroll n2 211    # `join`; the power fails at the 12th disk operation of the restart
+//! at 5s enroll n3 0      # no interruption
+//! at 6s lock-out         # `adopt -finish`, without n4 and n5
+//! ```
+//!
+//! # Invariants
+//!
+//! All invariants of the usual clients apply, too. For their time bounds, the restart of a joining
+//! agent counts as an upgrade, and `acl-decision` lets a host that has not joined refuse snapshots.
+//!
+//! - `adoption-command`: In a calm cluster, each command succeeds at its first attempt. After an
+//!   interruption or a fault, a repetition succeeds within 90 s. An abort removes the new settings.
+//! - `adoption-ends`: Whichever server leads, each phase ends within 90 s once its hosts have
+//!   joined.
+//! - `adoption-unnoticed`: If only commands are killed, no agent omits an instance of `web`, not
+//!   even for a moment.
+//! - `adoption-keeps`: Each host keeps its node ID, and the lock that it has taken before, unless
+//!   it was locked out or absent for days. If only commands are killed, that lock depends on the
+//!   health of the node.
+//! - `adoption-lock-out`: The leader waits for all hosts until `adopt -finish`, which names each
+//!   missing one. One `join` brings it back.
+//! - `adoption-allows`: A cluster that has had no ACLs denies no request of the clients. After
+//!   `acl default deny`, each agent denies a write without a token.
+//! - `adoption-secret`: The new CA's key, the new tokens and the final gossip key never cross the
+//!   network unencrypted. What the former key or CA protects is not examined.
+//! - `adoption-closed`: After the adoption, no host has the former gossip key or sends plaintext.
+//!   Servers refuse a copy of an unencrypted connection, and a new client with the former settings
+//!   cannot join.
 
 mod audit;
 mod loot;

@@ -1,5 +1,19 @@
 //! Compares the findings of `quorate doctor` (the problems that it reports) with the faults that
 //! were injected.
+//!
+//! In scenarios with the feature `doctor`, faults do not end by themselves. The simulator requests
+//! `/v1/quorate/doctor` from every running agent whose own link loses at most 5% of its packets. If
+//! the scenario has a `heal` step, the simulator sends these requests only after the cluster has
+//! recovered.
+//!
+//! # Invariants
+//!
+//! - `doctor-answer`: Each response of `/v1/quorate/doctor` comes within 5 s.
+//! - `missed-cause`: At each agent, `doctor` names the fault and the affected host within a minute.
+//! - `false-alarm`: From 20 s after the fault, `doctor` reports nothing but that fault, and
+//!   `in-doubt` at an isolated agent. Two minutes after the recovery, it reports nothing. In a
+//!   well-configured cluster (three servers and the keywords `acl tls snapshots`), advice about the
+//!   configuration is a false alarm, too, except for `snapshots-not-copied` after the first day.
 
 use std::time::Duration;
 

@@ -1,4 +1,19 @@
 //! Runs a live migration from a simulated Consul cluster to quorate.
+//!
+//! The simulated Consul has no services. With the feature `acl`, the token for Consul is deleted
+//! and replaced on the way. The migration is finished at the latest when the faults have ended.
+//! Some generated scenarios add detours:
+//!
+//! - In every second seed, while hosts crash, the operator repeats the start of the migration, has
+//!   commands refused, moves hosts back to Consul and forward again, and interrupts the handover
+//!   from Consul to quorate.
+//! - In every fourth seed, the operator aborts the migration, which is refused until all hosts have
+//!   gone back to Consul. In the next migration, a forced abort races with the handover.
+//!
+//! A migration has the clients of KV keys, the lock and the service `web`. It lacks those that
+//! change the catalog, ACLs or the mesh all the time, or check certificate renewals, because the
+//! simulated Consul cannot serve them. It also skips `history` and `cold-start`, which need their
+//! data. `conditions::migration` says how the other invariants differ.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

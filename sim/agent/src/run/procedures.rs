@@ -12,6 +12,80 @@
 //! - `audit` compares the cluster with the model.
 //! - `machines` runs commands and services.
 //! - `model` is the reference model.
+//!
+//! # Scenarios
+//!
+//! The operator sets a cluster up with `quorate init`, and then follows 12 random procedures (40
+//! with `--dense`) from docs/getting-started/secure-cluster.md and docs/guides/recovery.md,
+//! sometimes with a small mistake. Each command is the CLI's own code, run as root on a simulated
+//! host. `sim agent --profile operations --only operator` runs such scenarios, and
+//! `sim agent --days 730` lets each last two years, with one procedure or fault a day.
+//!
+//! ```text
+//! servers 3 clients 1 seed 7 mesh operator   # n5 and n6 are empty machines
+//! at 1s interrupt 30                         # the power fails in the next command
+//! at 1s add n5 1                             # invite -server, and join
+//! at 2s poweroff n2
+//! at 3s doctor n1 1                          # n2 is gone for good: do what doctor prints
+//! ```
+//!
+//! The model tracks which hosts, voters, tokens, invitations, services, KV keys and revoked secrets
+//! the cluster should have. After each step, the cluster has 60 s to agree with the model. Because
+//! steps take varying time, the times in the scenario file give only the pauses between steps.
+//!
+//! The model predicts one outcome for each step from the manual. Where a fault allows two, the
+//! operator first does what the manual says: repeats an interrupted command, runs `join` on a
+//! returning server that needs it, and starts the voters that have failed while a server replaces
+//! its Raft log.
+//!
+//! When `join` fails, the operator follows the advice in the error message. Half of the power
+//! failures in an eviction are timed to follow the revocation. The leader must then finish the
+//! eviction without another command. Each run ends with `quorate doctor`, and with the repair of
+//! all that is broken. In half of the runs, the clock is wrong during `init`. A run that ends early
+//! counts as a failure only with `--days`.
+//!
+//! # Invariants
+//!
+//! - `procedure`: A command of the manual succeeds within 60 s, also after a power failure in its
+//!   middle. After a rotation of the gossip key, each voter's WAN pool has exactly the twin of its
+//!   LAN key, which docs/reference/federation.md explains.
+//! - `eviction-waits`: While a voter is down, `quorate hosts` shows an evicted host as `evicting`
+//!   and names that voter, and no server switches to a new gossip key.
+//! - `join`: `quorate join` with a valid invitation succeeds, or its error names a step that helps.
+//!   The command finds the invitation within other pasted text, and never reports success on a
+//!   clone of another host.
+//! - `refusal`: A wrong invitation, name or snapshot, and a command at the wrong moment, fail with
+//!   their reason. A refused `join` leaves no files.
+//! - `host-works`: Each enrolled host that is up is a gossip member, has working tokens, reads the
+//!   expected KV keys, is in DNS, and enforces the current intention. DNS and the mesh keep working
+//!   without a quorum.
+//! - `voters`: Each server that is up is a Raft voter, and no removed server is. A dead server
+//!   loses its vote exactly if three other voters remain. A server that has lost its log does not
+//!   count toward the quorum until it has become a voter again.
+//! - `removed-host`: An evicted host does not have the new gossip key. A locked-out host is not a
+//!   member, is not in DNS, and gets no mesh connection, unless the only record of its token was in
+//!   a Raft log that has been lost. No host of another cluster is a member. A host that is down
+//!   appears in DNS only at an agent that may be cut off itself (docs/concepts/outages.md), and
+//!   never together with a live host.
+//! - `revoked-secret`: A token that was deleted, or whose host was removed or replaced, never works
+//!   again. A snapshot restore may bring the token back only if the Raft log was lost and the
+//!   snapshot predates the revocation.
+//! - `host-permissions`: A host's token can change only that host's node, and a request without a
+//!   token can change nothing. A host announces only the services in its list. Only `hosts`, an
+//!   edit of its policy and an invitation with `-service` change that list.
+//! - `invitations`: Each invitation is listed with the right status and number of uses.
+//! - `acl-bootstrap`: `acl bootstrap` works exactly once after a reset of the ACL bootstrap. A
+//!   snapshot restore does not make the command work again.
+//! - `fencing-token`: A lock's `LockIndex` keeps growing through all procedures, including
+//!   restores.
+//! - `snapshot-series`: Each server has a recent scheduled snapshot, and no more snapshots than
+//!   `retain` allows. Snapshots from before the cluster was rebuilt are not deleted.
+//! - `missed-cause`: `doctor` reports each existing fault within 60 s. If a loss of the Raft log
+//!   has erased a host from the servers' data, `doctor` on that host must report the fault.
+//! - `false-alarm`: Without a fault, all findings must clear within 130 s, except two: too few
+//!   servers, and (after the first day) snapshots that are not copied off the servers.
+//! - `repair`: The repair that `doctor` prints fits the fault, and all other invariants hold once
+//!   the operator has carried it out.
 
 mod access;
 mod audit;
@@ -44,8 +118,8 @@ use audit::Subject;
 pub(super) use machines::SETTINGS;
 use model::{HostModel, Model, REAP_HOURS, State, Terms};
 
-/// The invariants that only scenarios with the simulated operator check.
-/// docs/internals/simulator.md says what they mean.
+/// The invariants that only scenarios with the simulated operator check. The documentation of this
+/// module describes them.
 pub const OPERATOR_INVARIANTS: [&str; 12] = [
     "procedure",
     "refusal",

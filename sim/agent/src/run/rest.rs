@@ -1,6 +1,16 @@
 //! The end of a run: the clients stop, and the idle cluster must use little network and disk. Some
 //! runs idle for longer, and also check that the agents agree on their history of changes, and have
 //! saved it and their catalog.
+//!
+//! # Invariants
+//!
+//! - `rest`: Without clients, a host sends few packets, opens few connections, and seldom syncs its
+//!   disk. The constants of this file are the limits.
+//! - `history`: All agents have the same history of catalog changes after 65 idle seconds, for
+//!   which one run in eight waits. The history survives a power failure: 8 s after an agent has
+//!   started alone, its history names the other nodes.
+//! - `cold-start`: An agent that restarts while all other agents are off still lists all external
+//!   nodes.
 
 use std::{
     collections::BTreeSet,

@@ -11,6 +11,55 @@
 //! - `audit` checks all sites once the faults have ended.
 //! - `upkeep` has what an operator does within one site.
 //! - `console` runs commands and sends requests.
+//!
+//! Each datacenter has as many hosts as the first line says. With `handmade`, the datacenters begin
+//! with a gossip key, the operator's own CA and ACL replication, and the operator first adopts
+//! them.
+//!
+//! ```text
+//! servers 1 clients 1 seed 7 datacenters third   # dc1 is n1 and n2, dc2 is n3 and n4, and so on
+//! at 1s link n3 12        # `invite -datacenter=dc2`; `join` is killed at its 12th write
+//! at 2s link n5 400       # `invite` is killed after each tick in turn, and `join` at each write
+//! at 3s split n3 n3       # dc2 is cut off from all others; `split n3 n5` parts only dc2 and dc3
+//! at 4s turn-over n4      # dc2 evicts n4, and enrolls it again with an empty disk
+//! at 5s back-up n1        # save a snapshot of dc1
+//! at 6s unlink n5 0       # `hosts -remove-datacenter=dc3`
+//! at 7s roll-back n1      # restore the snapshot
+//! at 8s settle            # all faults end, and all datacenters are checked
+//! ```
+//!
+//! The number of `link` selects the interruption. From 100, the power fails at a write of `join`.
+//! From 200, both commands are killed after some ticks. From 300, the power fails while the agent
+//! stores the link.
+//!
+//! An interrupted command is repeated.
+//!
+//! # Invariants
+//!
+//! - `site-command`: While nothing is wrong, `invite -datacenter` and `join` succeed at their first
+//!   attempt. After an interruption or a fault, the same command succeeds within 120 s. Each linked
+//!   datacenter can write global tokens and intentions.
+//! - `site-reaches`: Within 120 s after the faults, and without a repair, each host finds the
+//!   services of all linked datacenters with its own token, in DNS and over HTTP. The WAN pool has
+//!   exactly their servers.
+//! - `site-replicates`: Within 120 s after the faults, each host has the primary's intention,
+//!   accepts its new global token, and refuses the deleted ones. The primary has the token of each
+//!   linked datacenter, even if a restore has deleted it.
+//! - `site-alone`: A datacenter that is cut off or removed serves, enrolls and evicts its hosts,
+//!   and drops the gossip key that an evicted host has.
+//! - `site-hosts`: Each host keeps the record, the list of services, the policy and the tokens that
+//!   it had after its enrollment. No datacenter has the record of another one's host.
+//! - `site-intruder`: Root on a client has that host's token, certificate and gossip key. In other
+//!   datacenters, it cannot read the KV store, write, announce a service, or claim rules for
+//!   itself. It cannot join the WAN pool, whose keys no client has ever had.
+//! - `site-removed`: No request passes between a removed datacenter and a linked one, not even with
+//!   a global management token or after the restore of an older snapshot. The removed datacenter's
+//!   token and WAN keys are void.
+//! - `site-refusal`: `join` refuses a cluster that was created separately, a fresh host for a name
+//!   in use, and a host with another `datacenter`. It names the reason, and changes the tokens and
+//!   the WAN pool of neither side.
+//! - `site-adoption`: The adoption of a federation ends in each datacenter. With three servers in
+//!   each, no DNS lookup of another datacenter fails meanwhile, except on the host that is joining.
 
 mod audit;
 mod console;

@@ -5,6 +5,38 @@
 //! - `changes` is the administrator, and `login` has its auth method.
 //! - `probes` generates the requests.
 //! - `model` says what a token may do.
+//!
+//! # Invariants
+//!
+//! The administrator works at any agent, and also logs in with a JWT. Clients send generated
+//! requests with its tokens, and the model computes the expected decision for each version from
+//! docs/reference/acl-rules.md.
+//!
+//! - `acl-decision`: Each request is allowed, denied or filtered as the reference model decides for
+//!   some version of the ACLs, not necessarily the latest. A denial names the missing rule.
+//!   Transactions on the services of a newly enrolled host are checked only from 3 s after its
+//!   start.
+//! - `acl-current`: An agent that reaches a server with a quorum enforces the latest version of the
+//!   ACLs. Time bound: 1 s.
+//! - `acl-own-change`: An agent that has acknowledged an ACL change to a client enforces that
+//!   change itself. Time bound: the next request.
+//! - `acl-leader`: Requests that the leader authorizes (KV, sessions, prepared queries, intentions,
+//!   ACLs) are decided by the last acknowledged version of the ACLs. Time bound: the next request.
+//! - `acl-monotonic`: An agent's ACL replica never returns to an older version while the agent
+//!   runs. After a restart, the replica is at least as new as it was 5 s before the process ended.
+//! - `acl-offline`: An agent whose ACL replica has a token serves requests with that token while no
+//!   server is reachable, also after a restart. Writes through the catalog API are exempt, because
+//!   they need a leader. So are a client's events under enforcement, which need a server. Time
+//!   bound: 2.5 s, checked from 3 s after the agent's start.
+//! - `acl-expiry`: A token is refused after its TTL. `acl-decision` checks that the token works
+//!   until then. Time bound: 1 s; 2 h with clock steps.
+//! - `acl-replication`: The secondary datacenter enforces the latest version of the primary's ACLs.
+//!   If it has no replication token, the invariant checks only which tokens exist. Time bound: 2 s;
+//!   10 s without the token.
+//! - `acl-change`: A valid ACL change is accepted, except while it has to wait for a replaced
+//!   server to be removed from Raft. An invalid change, or a login with a wrong JWT, is refused.
+//! - `acl-suggest`: If a request succeeds only because the default policy is allow,
+//!   `quorate acl suggest` proposes a rule for that request. Time bound: 4 s.
 
 mod changes;
 mod login;

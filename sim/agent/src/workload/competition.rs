@@ -1,4 +1,13 @@
 //! Two callers that compete for the servers' links with writes of different sizes.
+//!
+//! At the step `compete n4 n2 128`, the servers' links carry 20 Mbit/s. For 8 s, a caller at n4
+//! keeps writing values of 128 KiB, and one at n2 values of 32 KiB. With ACLs, the callers have
+//! different tokens, and may share an agent.
+//!
+//! # Invariants
+//!
+//! - `fair-share`: Two callers with waiting writes get the same number of bytes, whatever the size
+//!   and number of their writes. The tolerance is two writes of each.
 
 use std::{cell::Cell, ops::Range, rc::Rc, time::Duration};
 

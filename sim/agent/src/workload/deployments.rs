@@ -1,4 +1,9 @@
 //! Instances of the service `app` that come, change and go, in all ways of docs/guides/services.md.
+//!
+//! # Invariants
+//!
+//! - `ttl-check`: A TTL check passes for its TTL after a heartbeat, and no longer. Time bound:
+//!   0.5 s.
 
 use std::time::Duration;
 

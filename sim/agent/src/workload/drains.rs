@@ -2,6 +2,16 @@
 //!
 //! An agent in doubt would rather give an old answer than an empty one. These clients check the
 //! other side of that rule: an answer that is rightly empty is given, and stays empty.
+//!
+//! The step `maintain n4 10` puts the node n4 in maintenance mode for 10 s. A scenario with this
+//! step lacks the clients that keep changing ACLs and the mesh. At the step `empty n4 0`, the
+//! service `batch` gets one instance, loses it 2 s later, and stays empty. A second such step does
+//! nothing.
+//!
+//! # Invariants
+//!
+//! - `stays-empty`: An agent that has learned that a service has no healthy instance does not offer
+//!   the service again, whatever faults follow.
 
 use std::time::Duration;
 

@@ -1,4 +1,12 @@
 //! External nodes, which clients write at any agent, as Terraform and failover scripts do.
+//!
+//! # Invariants
+//!
+//! - `external-node`: DNS and HTTP answers reflect the last acknowledged write of each external
+//!   node. No write is acknowledged while all servers are down. Time bound: as for `instance`.
+//! - `catalog-cas`: Of two transactions with `cas` on one service at one agent, exactly one wins.
+//! - `typed-record`: If a client writes a field with the wrong JSON type, the agent either refuses
+//!   the write, or later returns the field with the right type.
 
 use std::time::Duration;
 

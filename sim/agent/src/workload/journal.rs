@@ -1,5 +1,13 @@
 //! Clients of the journal of changes. This file has a watcher that asks another agent each time,
 //! and starts the further clients of the feature `journal`.
+//!
+//! # Invariants
+//!
+//! - `journal-replay`: A listing plus the later entries of the journal equals a later listing,
+//!   although the watcher resumes at another agent each time. An overwritten value may be missing
+//!   only if the journal keeps no values.
+//! - `journal-entry`: Each key whose creation was acknowledged has exactly one entry in the
+//!   journal.
 
 mod readers;
 mod round;

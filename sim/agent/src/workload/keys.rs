@@ -1,4 +1,23 @@
 //! Clients of the KV store: shared keys, `cas` races, blocking queries, and keys with a TTL.
+//!
+//! # Invariants
+//!
+//! The module `conditions` says when a time bound applies, which agents have full service, and
+//! which hosts are spared by a fault.
+//!
+//! - `key-cas`: Of three competing check-and-set (`cas`) writes to one key, sent to any agents,
+//!   exactly one succeeds, and its value stays.
+//! - `lost-write`: Each key whose creation was acknowledged exists at the end, also after a live
+//!   migration. In a run without faults, no write fails during the handover from Consul.
+//! - `unavailable`: KV reads and writes succeed at an agent that has full service, and so reaches a
+//!   quorum. Time bound: 2 s.
+//! - `failover-time`: KV reads and writes, also stale reads, succeed at a spared host during a
+//!   failover, with a slow disk, and while another client overloads the servers. Time bound: 7 s.
+//! - `no-quorum`: If half of the servers are dead, KV requests that need a quorum fail instead of
+//!   hanging. Time bound: 2 s.
+//! - `stale-read`: `?stale` works while any server runs.
+//! - `key-ttl`: A KV key stays until its most recently set TTL has run out, and is then deleted. A
+//!   write without a TTL removes the key's TTL. Time bound: 1 s; 6 s with a new leader.
 
 use std::time::Duration;
 

@@ -1,4 +1,12 @@
 //! A service with its own TLS, which asks the agents for its leaf certificate.
+//!
+//! # Invariants
+//!
+//! - `leaf-renewed`: No agent hands out an expired leaf certificate. An agent that reaches a quorum
+//!   hands out a certificate from the active CA that is valid for at least 36 more hours. Time
+//!   bound: the next request.
+//! - `leaf-kept`: An agent hands out the same leaf certificate until its renewal is due, also after
+//!   a restart without servers. The agent has 5 s to save a new certificate.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,9 @@
 //! Leader election: all hosts compete for one lock, and its holder writes with a fencing token.
+//!
+//! # Invariants
+//!
+//! - `fencing-token`: `LockIndex` grows with each acquisition. A write that is conditional on the
+//!   `LockIndex` succeeds exactly while the lock is held.
 
 use std::time::Duration;
 

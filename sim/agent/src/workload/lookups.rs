@@ -1,4 +1,23 @@
 //! Clients that look services up over DNS and HTTP, and compare them with what was acknowledged.
+//!
+//! # Invariants
+//!
+//! The module `conditions` says when a time bound applies, and which hosts are spared by a fault.
+//!
+//! - `instance`: DNS and HTTP answers reflect each change of a service instance, also after a power
+//!   failure: its registration, check status, maintenance mode (also of its node), alias check,
+//!   overridden tags and deregistration. Time bound: at once at the instance's agent; 3 s at other
+//!   agents, or 0.7 s without faults.
+//! - `dead-instance`: DNS omits the instances of a dead agent. An answer may have them as a last
+//!   resort (docs/concepts/outages.md), but never together with a live instance. Time bound: 1 s
+//!   for a killed agent at a spared host, with no last resort.
+//! - `lookup-fails`: An agent that reaches at least one other agent answers service lookups, even
+//!   if no server is up.
+//! - `foreign-instance`: No agent lists an instance of another cluster or datacenter.
+//! - `blocking-query`: A blocking query on a service or KV key returns when its result has changed.
+//!   A query on a KV key also does not return before a change. Time bound: 0.5 s.
+//! - `query-index`: The index of a service grows with each change, and never goes back while its
+//!   agent runs.
 
 use std::{
     cell::RefCell,

@@ -1,6 +1,19 @@
 //! Clients of the service mesh. `web` keeps connections to `cache` open, and opens new ones all the
 //! time. Meanwhile an administrator changes the intentions, deletes the token of the proxies of
 //! `cache`, and stops its instances.
+//!
+//! # Invariants
+//!
+//! - `mesh-denied`: No data passes once an intention denies it, or the proxy's token is deleted or
+//!   lacks `service:write`. Open connections are closed at both ends. Time bound: 2 s.
+//! - `mesh-stays`: No open connection ends or stalls through restarts of agents, a CA rotation,
+//!   renewals, or faults of other hosts.
+//! - `mesh-connects`: A new connection that intentions allow reaches a listening instance. This
+//!   holds during agent restarts, CA rotations and certificate renewals, and while one of the two
+//!   instances is dead. Time bound: 2 s after a change; 12 s after a reboot, or after the proxy has
+//!   begun to listen if a fault has delayed that.
+//! - `mesh-ends`: A stalled mesh connection does not hang forever: it either carries data again or
+//!   is closed. Time bound: 20 s, counted once the connection has been silent for 1 to 2 s.
 
 mod choice;
 

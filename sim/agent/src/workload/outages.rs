@@ -1,6 +1,18 @@
 //! Clients that check every lookup and stale read, also while their agent is cut off or starting.
 //! An agent may then give an error or an old answer, but it must not hide a healthy service, or an
 //! answer's age.
+//!
+//! # Invariants
+//!
+//! - `healthy-service`: A lookup never omits a service whose own agent has been running and
+//!   connected to the servers since the cluster was last free of faults. This holds even if the
+//!   answering agent is cut off or has restarted, although that agent may return an error. Clusters
+//!   of two members are exempt.
+//! - `stale-age`: The header `X-Consul-LastContact` of a stale read is honest: the response
+//!   reflects every write that is older than that time. Time bound: 2 s.
+//! - `shared-watch`: A client that sends each blocking query to a random agent, as through a load
+//!   balancer, misses no change. While nothing changes, at most one of its queries returns early.
+//!   Time bound: 1 s.
 
 use std::{pin::pin, time::Duration};
 

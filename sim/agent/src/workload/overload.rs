@@ -1,4 +1,11 @@
 //! A client that writes more at once than the servers' links or disks can carry.
+//!
+//! At the step `burst n4 128`, a client at n4 writes 40 values of 128 KiB at once.
+//!
+//! # Invariants
+//!
+//! - `overload`: In a burst of large writes, some succeed, and all others get status 429 and have
+//!   no effect.
 
 use hyper::body::Bytes;
 

@@ -1,4 +1,9 @@
 //! A monitor of the servers, and an operator who moves the leadership.
+//!
+//! # Invariants
+//!
+//! - `server-health`: Autopilot reports the running servers as healthy, and all other servers as
+//!   unhealthy.
 
 use std::time::Duration;
 

@@ -1,6 +1,15 @@
 //! Jobs that hold a lock with a session that depends on their node, a health check or a TTL. The
 //! session must end when one of these fails or expires, and not before. Its lock must then be free
 //! after the lock delay.
+//!
+//! # Invariants
+//!
+//! - `session-stays`: The session of a healthy node stays, also if its agent is down for up to 4 s.
+//! - `session-ends`: A session ends if it is destroyed or not renewed, if its health check fails,
+//!   expires or is removed, or if its node is dead or replaced. Time bound: 2 s more than the
+//!   manual states for each case.
+//! - `lock-release`: When a session ends, the key that it has locked is released or deleted.
+//!   Another session can acquire the key after the lock delay, and not before. Time bound: 2 s.
 
 use std::time::Duration;
 

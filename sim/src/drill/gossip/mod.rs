@@ -1,5 +1,30 @@
 //! Drills (simulated tests with one fault at a time) for the gossip protocol. They check the
 //! results, times and costs in docs/internals/protocol.md.
+//!
+//! # Invariants
+//!
+//! Each seed also runs single agents whose peers follow a script. The module `script` describes the
+//! invariants that only those drills check.
+//!
+//! - `gossip-rest`: While nothing changes, members send only the traffic of failure detection.
+//! - `gossip-cost`: A change reaches all members with a few datagrams.
+//! - `join-result`: A join succeeds, or fails with its reason.
+//! - `join-storm`: If hundreds of agents join through one member, that member sends the member list
+//!   to only some of them, which pass it on.
+//! - `leave`: A member's services go when it leaves, and no sooner.
+//! - `reap`: A failed member's services go when it is reaped, and no sooner.
+//! - `rejoin`: A restarted agent tries its saved peers every 2 s, until `reconnect_timeout`.
+//! - `anti-entropy`: A member gets the changes that it has missed, and streams carry only what is
+//!   new.
+//! - `shared-record`: Any agent can change and remove external nodes. An agent that was offline
+//!   during a removal does not bring the node back.
+//! - `first-sync`: A new agent does not report its catalog as complete before it has received all
+//!   records.
+//! - `member-limit`: A member list that has reached its size limit makes room by dropping failed
+//!   and left members, and has extra places for servers.
+//! - `catalog-limit`: A change that would exceed a catalog limit is refused as a whole. An agent
+//!   whose catalog is full stays within its limit, and only seldom requests the records that it
+//!   lacks.
 
 mod catalog;
 mod lists;

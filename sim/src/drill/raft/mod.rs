@@ -1,5 +1,81 @@
 //! Drills (simulated tests with one fault at a time) for Raft servers. They check the times and
 //! outcomes that docs/concepts/consistency.md promises.
+//!
+//! # Invariants
+//!
+//! - `raft-rest`: Without clients, servers send only heartbeats, and write to disk once a minute.
+//! - `write-cost`: A write costs one round trip, and one write on each disk.
+//! - `read-cost`: To confirm a read, the leader asks no more servers than a quorum needs.
+//! - `wake-up`: Exactly those blocking queries return whose results have changed.
+//! - `exactly-once`: A write is applied once, in whatever order its attempts arrive. To answer
+//!   retries, servers remember 16 MiB of earlier responses.
+//! - `request-retry`: A request waits up to 7 s for a leader. An unknown outcome is reported only
+//!   for a write that may really have been applied.
+//! - `restore`: A snapshot restore is atomic, gives all restored data a new index, and wakes
+//!   blocking queries.
+//! - `session-time`: A session ends after twice its TTL, 10 s after its node has failed, or as soon
+//!   as its health check fails.
+//! - `expiry-time`: No clock step or restart changes the TTL of a KV key. A new leader waits 5 s
+//!   before it deletes keys that expired less than 30 s ago, so that clients can refresh them.
+//! - `token-time`: An expired token is refused and deleted. After a forward clock step, the
+//!   deletion waits for an hour, in case the clock is set back.
+//! - `leader-permits`: The leader refuses each kind of request if the token lacks the permission
+//!   for it.
+//! - `acl-updates`: An update of an agent's ACL replica carries only what has changed.
+//! - `admission`: An invitation admits only the stated number of hosts, only in the stated role
+//!   (client or server), and only until it expires. If a host asks for a name that is taken, the
+//!   leader decides as a reference model does.
+//! - `host-record`: An enrolled host always keeps an ACL policy with the rules that it needs.
+//!   Removing the host's record from Raft revokes its tokens, and no snapshot restore brings them
+//!   back.
+//! - `external-log`: Concurrent writes of external nodes give the same result as a reference model:
+//!   a write is applied if and only if the records on which the agent has based it are still
+//!   current.
+//! - `session-anchor`: A session's anchor (the node ID and health check counter by which the leader
+//!   detects later failures) never changes. A session that was created without an anchor gets the
+//!   first one that the leader learns.
+//! - `failover`: A leader that dies is replaced at once.
+//! - `handover`: A leader that hands over is replaced at once.
+//! - `full-disk`: A leader that cannot write is replaced at once. It stays if its disk is only
+//!   slow.
+//! - `slow-disk`: The leader names a slow or hanging disk, but not a busy server. A server with a
+//!   hanging disk hands over, does not become the successor, and does not count for the quorum
+//!   after a removal. With syncs of up to 6 s on all servers, they elect a leader, keep it, and
+//!   commit writes.
+//! - `deposed-leader`: At a leader that has lost its quorum, no client's request hangs, and no
+//!   write is acknowledged.
+//! - `quorum-loss`: Without a quorum, no client's request hangs, and no write is acknowledged.
+//! - `catch-up`: A follower that was away rejoins without causing an election, and gets a snapshot
+//!   only if it needs one. The follower does not report itself as ready while it lags.
+//! - `overload`: At ten times the load that links or disks carry, heartbeats stay on time,
+//!   successful writes use 90% of the capacity, other callers get through, and refused writes have
+//!   no effect. A slow link carries entries and snapshots only once, and a frozen follower gets
+//!   only a window of entries.
+//! - `power-failure`: After a power failure, a server still has its ACLs and the list of voters.
+//! - `lost-disk`: A server with an empty or outdated disk never votes under its old Raft ID.
+//! - `autopilot`: Servers are promoted and removed as the settings say.
+//! - `removal`: No server is removed at the cost of the quorum.
+//! - `first-start`: A server with an empty disk does not bootstrap a new Raft log while another
+//!   server may still have the cluster's data.
+//! - `confirmation`: A restarted server takes part in Raft only after the other servers have
+//!   confirmed that its disk is not an outdated copy. Packets that were meant for an earlier start
+//!   of that server have no effect.
+//! - `server-view`: From what gossip says about the servers, an agent finds the leader of its own
+//!   cluster, or can say why there is none.
+//! - `acl-rules`: Tokens with random policies decide as a model does. A refusal names the missing
+//!   rules.
+//! - `acl-copy`: An agent's ACL replica has the same ACL records and intentions as a reference
+//!   model. Two tokens share cached answers only if they have the same rules.
+//! - `acl-switch`: If the servers' ACL settings differ, the strictest setting decides whether ACLs
+//!   are on. Each configured initial management token is created only once.
+//! - `secondary-copy`: A secondary datacenter replicates the records that have changed in the
+//!   primary, keeps its local records, and forwards writes of global records to the primary.
+//! - `consul-import`: KV keys that are imported from Consul keep their indexes. During a live
+//!   migration, an import is applied only if it names the latest change of the migration's record,
+//!   so that an outdated import has no effect.
+//! - `old-server`: A kind of write that a server of an older version does not support fails, and
+//!   the error names that server.
+//! - `fencing-token`: A lock's `LockIndex` keeps growing through a snapshot restore.
 
 mod access;
 mod admission;

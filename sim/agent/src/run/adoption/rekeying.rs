@@ -1,5 +1,37 @@
 //! The feature `rekeying`: a thief has copied the disk of a server, and the operator runs `rekey`
 //! in place of `adopt`. The thief must learn no new secret, and must be shut out in the end.
+//!
+//! ```text
+//! servers 3 clients 2 seed 7 rekeying
+//! at 1s adopt n2 12      # `quorate rekey` is killed at its 12th write, and repeated
+//! at 2s enroll n1 0
+//! at 3s raid             # the thief tries all its secrets at each server
+//! at 4s enroll n3 0
+//! at 5s lock-out         # `rekey -finish`, without n4 and n5
+//! at 6s rewind           # `snapshot restore` of the latest snapshot, whatever the phase
+//! at 7s raid             # waits for the end of the rekeying; then nothing may work for the thief
+//! ```
+//!
+//! # Invariants
+//!
+//! The invariants of an adoption apply, too, except for `adoption-secret` and `adoption-closed`: no
+//! request of the clients is denied, and `adoption-keeps` also compares each host's list of
+//! services. The clients use an ordinary token. The ACL workload does not run, because its model
+//! does not know that a rekeying deletes tokens, and `quiet-log` is off, because the servers warn
+//! of the thief. While no server runs, a client whose disk says nothing of the rekeying counts as
+//! cut off, as docs/reference/adoption.md says.
+//!
+//! - `rekeying-thief`: Before the rekeying, each kind of request works for the thief, and it has
+//!   the keys of all CAs. It can read gossip. Otherwise the other invariants would prove nothing.
+//! - `rekeying-secret`: The disk, the answers and the readable traffic have no final token or
+//!   gossip key of a host, and no key of a CA that is still trusted. The thief has no certificate
+//!   of such a CA, and no credential of the new gossip authority.
+//! - `rekeying-closed`: After the rekeying, no server answers the thief or accepts its invitation,
+//!   and no agent trusts a stolen CA.
+//! - `rekeying-tokens`: Of the thief's tokens, exactly the ordinary ones work at each agent, and
+//!   `rekey -list` names them.
+//! - `rekeying-restore`: A restore brings back the snapshot's keys, and warns. `rekeying-secret`,
+//!   `rekeying-closed` and `rekeying-tokens` are checked again after it.
 
 use std::{
     cell::RefCell, collections::BTreeSet, net::SocketAddr, path::Path, rc::Rc, time::Duration,

@@ -1,5 +1,11 @@
 //! The program of somebody who has copied the disk of a server. It runs on the machine outside the
 //! cluster, and asks the servers for secrets. It changes nothing that the honest hosts use.
+//!
+//! The thief has all tokens, an unused invitation and the gossip key, and signs itself a server's
+//! and a client's certificate. All the time, it asks the servers for internal records, snapshots,
+//! tokens, gossip keys, certificates and credentials, and has the enrollments of the honest hosts
+//! confirmed. While it can, it creates management tokens for itself. It also decrypts all gossip
+//! under the stolen key. It does not gossip, pose as a server to other agents, or damage data.
 
 use std::{
     cell::{Cell, RefCell},

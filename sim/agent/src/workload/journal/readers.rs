@@ -1,4 +1,12 @@
 //! Readers of the journal that wait while transactions span prefixes, or have a limited token.
+//!
+//! # Invariants
+//!
+//! - `journal-watch`: A watcher of a key or prefix gets exactly its part of a transaction that also
+//!   writes other prefixes, and no other write ends its wait. Time bound: 0.5 s.
+//! - `journal-access`: A token gets all entries of the keys that it may read today, no other
+//!   entries, and no authors. A watcher that has lost its prefix gets status 403, and the stream of
+//!   a deleted token ends with that status.
 
 use std::time::Duration;
 

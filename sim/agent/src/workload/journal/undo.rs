@@ -1,4 +1,14 @@
 //! A client that takes changes back, and compares the outcome with the manual.
+//!
+//! # Invariants
+//!
+//! - `journal-undo`: An undo restores exactly the selected keys, intention, config entry, policy or
+//!   role, and can be undone itself. A dry run, a missing permission, and a later change without
+//!   `force` leave everything as it is, even if that change has repeated a value. A later change
+//!   that was undone is no obstacle. Under faults, the keys of a small undo are restored together
+//!   or not at all.
+//! - `journal-purge`: After a purge, no reader gets the key's old values and no undo restores them.
+//!   Its entries and the values of other keys stay.
 
 use serde_json::{Value, json};
 

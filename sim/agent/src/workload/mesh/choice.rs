@@ -2,6 +2,15 @@
 //!
 //! Without faults, all instances are judged. During the fault of one host, the instances on the
 //! spared hosts still are, and an instance whose agent is dead must get no connection.
+//!
+//! # Invariants
+//!
+//! - `mesh-choice`: An instance in maintenance mode gets no connection. The other instances get
+//!   connections in proportion to their weights, with a tolerance of one connection in eight.
+//!   During a fault, this holds among the spared hosts. Time bound: 2 s; 3 s during a fault.
+//! - `mesh-failover`: Once the agent of one instance is known to be dead, each new connection goes
+//!   straight to the healthy instance, and takes at most 2 s. Time bound: 2 s more than
+//!   `dead-instance`.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -3,6 +3,21 @@
 //!
 //! In a pool of real nodes, gossip and anti-entropy hide each other's bugs. Scripted peers repair
 //! nothing, so each broken rule shows.
+//!
+//! # Invariants
+//!
+//! - `claim-order`: Of two claims about a member's state, the one that ranks higher
+//!   (docs/internals/protocol.md) wins. The sender of an outdated claim gets the current one, and
+//!   no outdated claim brings a reaped member back.
+//! - `gossip-rounds`: An update goes at once to the next two members in the ring of node IDs and to
+//!   a random member, and is repeated as often as docs/internals/protocol.md specifies.
+//! - `list-exchange`: An anti-entropy exchange of member lists carries exactly the differences. If
+//!   exchanges change nothing, an agent starts them less often.
+//! - `catalog-exchange`: An anti-entropy exchange of catalogs carries exactly the differences. If
+//!   an exchange changes nothing, the next one waits.
+//! - `replica`: An agent's copy of another agent's catalog records always equals a state that the
+//!   owner has published, and can be used to update third agents. This also holds in the packed
+//!   encoding of large catalogs.
 
 mod bench;
 mod claims;
