@@ -1,6 +1,6 @@
 //! Fuzzes the parsers of JSON Web Tokens and public keys, and an auth method's claim mappings.
 //!
-//! No panics. A public key is never accepted as a JWT.
+//! A public key is never accepted as a JWT.
 #![no_main]
 
 use std::sync::LazyLock;

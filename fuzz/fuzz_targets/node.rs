@@ -1,13 +1,12 @@
 //! A node with arbitrary packets, streams, timers, commands and restarts. The simulator's
 //! invariants and the node's memory are checked. `sim::corpus::tape` describes the input.
 //!
-//! With `FUZZ_REACHED=1`, it prints each counter of the node that rises above zero.
-//!
 //! The invariants are those that hold for any input: S1, S2 and S5 to S8.
 //!
 //! `scripts/fuzz-seeds` records input in the simulator. The recorded input contains no checksums
 //! and no encryption. The target adds them, so mutations change the content of messages instead of
-//! only making them invalid. This prints the counters that the recorded input reaches:
+//! only making them invalid. With `FUZZ_REACHED=1`, the target prints each counter of the node that
+//! rises above zero. This shows what the recorded input reaches:
 //!
 //! ```text
 //! FUZZ_REACHED=1 "$(scripts/fuzz-build node)/node" -runs=0 fuzz/corpus/node 2>&1 | grep '^reached'

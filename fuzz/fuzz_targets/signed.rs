@@ -1,5 +1,6 @@
 //! The formats of signed gossip. Nothing that was changed after signing is accepted, and whatever a
 //! host signs itself, an enforcing node shows only what its credential and grants allow.
+//! The formats are credentials, grants, seals, brief and signed claims, and signed records.
 //!
 //! Random bytes never have a valid signature, so the input is an edit of a valid value: one byte
 //! chooses the format, two a position, two how many bytes to remove there, and the rest goes in.

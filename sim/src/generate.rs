@@ -1,8 +1,11 @@
 //! Generates scenarios as in swarm testing: a random subset of fault kinds with random weights,
 //! then steps.
 //!
-//! In the chaos phase only the safety invariants must hold. In the calm phase all faults end and
-//! all members must agree. Guarantee: a seed gives one scenario, and it is valid.
+//! In the chaos phase, which has a random mix of the faults that `sim list --faults` prints, only
+//! the safety invariants must hold. In the calm phase all faults end. Then all members must
+//! converge within 60 s, and no live member may be declared failed for 30 s.
+//!
+//! Guarantee: a seed gives one scenario, and it is valid.
 
 use crate::{
     extras,

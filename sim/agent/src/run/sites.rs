@@ -30,9 +30,7 @@
 //!
 //! The number of `link` selects the interruption. From 100, the power fails at a write of `join`.
 //! From 200, both commands are killed after some ticks. From 300, the power fails while the agent
-//! stores the link.
-//!
-//! An interrupted command is repeated.
+//! stores the link. An interrupted command is repeated.
 //!
 //! # Invariants
 //!
