@@ -62,6 +62,23 @@ pub(crate) fn finds(agent: &Agent, name: &str, n: u8) {
     });
 }
 
+/// Runs `command`, which restarts the client `agent`, while a program reads the catalog of another
+/// datacenter there. Only a stall of that datacenter on a busy machine may fail a request.
+pub(crate) fn forwarding<T>(agent: &Agent, datacenter: &str, command: impl FnOnce() -> T) -> T {
+    let (running, has_ended) = mpsc::channel::<()>();
+    thread::scope(|scope| {
+        scope.spawn(move || {
+            while has_ended.recv_timeout(SOON / 3000) == Err(mpsc::RecvTimeoutError::Timeout) {
+                let reply = agent.get(&format!("/v1/catalog/nodes?dc={datacenter}"));
+                let is_cut_off = reply.body.contains(&format!("{datacenter} cannot be reached"));
+                assert!(reply.status == 200 || is_cut_off, "{}\n{}", reply.body, agent.tail());
+            }
+        });
+        let _running = running;
+        command()
+    })
+}
+
 /// Repeats a request until it succeeds, and returns its answer.
 pub(crate) fn send(agent: &Agent, token: &str, line: &str, body: &Value) -> Value {
     let (method, path) = line.split_once(' ').unwrap();
@@ -389,11 +406,13 @@ fn adopt_federation(lab: &Lab, settings: impl Fn(&str, &str) -> String, flag: &s
             steps();
         });
     };
-    for (server, client) in [(s1, c1), (t1, d1)] {
+    for (server, client, agent, other) in [(s1, c1, &agents[1], "dc2"), (t1, d1, &agents[3], "dc1")]
+    {
         adopt(server, flag);
         shows(server, "phase 2");
         all_find();
-        once(client, &server.invite(""));
+        let invitation = server.invite("");
+        forwarding(agent, other, || once(client, &invitation));
         all_find();
     }
     shows(s1, "not linked with these datacenters yet: dc2.");

@@ -48,6 +48,8 @@ pub use datacenters::{Datacenter, Datacenters};
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 /// Time limit for connecting to a server of another datacenter.
 const WAN_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time after the agent's start during which a request waits for the agent's certificate.
+const FIRST_CERTIFICATE_TIME: Duration = Duration::from_secs(5);
 
 /// Forwards whole requests to servers, mostly of other datacenters. Every agent has one. Clones are
 /// cheap.
@@ -59,6 +61,7 @@ pub(crate) struct Federation {
     datacenters: Option<Arc<Datacenters>>,
     /// On a server of a secure secondary datacenter, what its Raft log says about the primary.
     pub(crate) link: watch::Sender<Option<Link>>,
+    started: Instant,
 }
 
 impl Federation {
@@ -68,6 +71,7 @@ impl Federation {
             servers,
             datacenters,
             link: watch::Sender::default(),
+            started: Instant::now(),
         }
     }
 
@@ -210,8 +214,18 @@ impl Federation {
         sorted
     }
 
+    /// Waits for the certificate of an agent that has just started without one, as it does after
+    /// `join` in an adoption. It serves its clients meanwhile, but no server would talk to it.
+    async fn until_certified(&self) {
+        let Some(tls) = self.servers.links.keys.tls() else { return };
+        while self.started.elapsed() < FIRST_CERTIFICATE_TIME && tls.certificates.are_awaited() {
+            sleep(LEADER_POLL_INTERVAL).await;
+        }
+    }
+
     /// Asks these servers of this datacenter in turn to forward a request to its datacenter.
     async fn pass_to_server(&self, request: Request, servers: Vec<NodeId>) -> Response {
+        self.until_certified().await;
         let start = Instant::now();
         let repeats = request.passed().is_some_and(|passed| passed.asked.can_repeat());
         // `last` is returned if no other server forwards the request. It starts as "unknown

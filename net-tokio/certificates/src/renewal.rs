@@ -21,6 +21,10 @@ use crate::{
 
 /// Time between two checks whether the certificate needs renewal.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks whether the servers have changed, in the pause after a failed renewal.
+/// An agent's first attempt fails because gossip has not found the servers yet, and its requests to
+/// them wait for the next one.
+const SERVERS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a failed renewal.
 const RETRY: Backoff = Backoff::linear(POLL_INTERVAL, Duration::from_secs(30));
 /// Number of failures before a warning is logged. The first few are normal, because an agent that
@@ -128,23 +132,19 @@ where
                 self.saved.clear();
             }
             let asked = servers();
-            let pause = match self.renew().await {
-                Ok(()) => {
-                    failures = 0;
-                    backoff.reset();
-                    Duration::ZERO
-                }
-                Err(why) => {
-                    failures += 1;
-                    if failures == WARN_AFTER_FAILURES {
-                        tracing::warn!(error = %why, "no certificate from the cluster: {why}");
-                    }
-                    backoff.next_pause()
-                }
-            };
-            let end = Instant::now() + pause;
-            loop {
+            let Err(why) = self.renew().await else {
+                failures = 0;
+                backoff.reset();
                 sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            failures += 1;
+            if failures == WARN_AFTER_FAILURES {
+                tracing::warn!(error = %why, "no certificate from the cluster: {why}");
+            }
+            let end = Instant::now() + backoff.next_pause();
+            loop {
+                sleep(SERVERS_POLL_INTERVAL).await;
                 if servers() != asked {
                     backoff.reset();
                     break;

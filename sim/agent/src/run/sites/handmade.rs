@@ -20,7 +20,8 @@ use crate::{
 const OWN_SETTINGS: &str = "/etc/quorate.d/own.json";
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The host whose agent the operator's latest command restarts. Its own lookups may fail.
+/// The host whose agent the operator's latest command restarts. Its own lookups may get no
+/// answer, and those at a server may fail until it is back in the WAN pool.
 type Restarting = Rc<Cell<Option<usize>>>;
 
 impl Federation {
@@ -101,12 +102,15 @@ impl Federation {
         let name = format!("web.service.{}.consul.", datacenter(other));
         let due = Ok(self.ports_of(other));
         let user = self.world.users[host].clone();
+        let is_client = !self.is_server(host);
+        let unanswered = Err(format!("{name}: no answer"));
         let restarting = Rc::downgrade(restarting);
         let is_excused = move || restarting.upgrade().map(|now| now.get() == Some(host));
         self.world.spawn(async move {
             while let Some(was_excused) = is_excused() {
                 let found = user.client.lookup(&name).await.map(Vec::from_iter);
-                let holds = found == due || was_excused || is_excused() != Some(false);
+                let restarts = was_excused || is_excused() != Some(false);
+                let holds = found == due || restarts && (!is_client || found == unanswered);
                 user.checks().check("site-adoption", holds, || {
                     format!("during the adoption, {name} at n{} is {found:?}", host + 1)
                 });
