@@ -12,7 +12,7 @@ use std::{
 
 use hyper::Method;
 use serde_json::json;
-use store::manage::ops::{HostSummary, Rotation};
+use store::manage::ops::{HostSummary, Phase, Rotation};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -156,6 +156,14 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let known = known.context("Error reading the host's record")?;
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let was_evicting = read_rotation(client).await.eviction(name).is_some();
+    // Evicting the last missing server ends the first phase of an adoption or a rekeying. The
+    // management token of this server is then unknown until the server has enrolled.
+    let adoption = adoption::read(client).await.ok().flatten();
+    let may_end_phase = adoption.is_some_and(|begun| begun.phase == Phase::Servers);
+    let is_temporary = |e: &HttpError| match Refusal::of(e) {
+        Refusal::UnknownToken => may_end_phase,
+        refusal => refusal == Refusal::KeyringBusy,
+    };
     // Warn first: the command can fail after the record is gone, and a repetition finds none.
     for host in &known {
         output::note(&printable(&invitation::warning(client, host).await, &['\n']));
@@ -185,9 +193,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let end = Instant::now() + BUSY_TIMEOUT;
     let rotated = loop {
         match client.send(Method::PUT, &rotate, ROTATE_TIMEOUT).await {
-            Err(e) if Refusal::of(&e) == Refusal::KeyringBusy && Instant::now() < end => {
-                sleep(RETRY_INTERVAL).await
-            }
+            Err(e) if is_temporary(&e) && Instant::now() < end => sleep(RETRY_INTERVAL).await,
             rotated => break rotated,
         }
     };

@@ -73,6 +73,12 @@ async fn begin(
             return refuse(obstacle);
         }
         print(&rekeying::preview(cluster, &exposure));
+        if cluster.adoption.as_ref().is_some_and(|begun| begun.phase == Phase::Servers) {
+            print(
+                "This replaces an unfinished rekeying that another server has begun. Its \
+                 invitation no longer counts.\n",
+            );
+        }
         confirm::loss(p, "Replace the secrets of this cluster?")
             .or_else(|why| refuse(why.trim_start_matches("Error: ")))?;
         site.prepare()?;
