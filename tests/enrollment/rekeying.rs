@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::{
     enrollment::{
         adoption::{self, once, shows},
-        datacenters::{finds, send, two_datacenters},
+        datacenters::{finds, forwarding, send, two_datacenters},
         gossip_keys::{LAN, WAN, federate, keys},
         hosts::{SOON, has_voters, is_revoked, secret, token},
         joining::Host,
@@ -241,7 +241,9 @@ fn datacenters_are_linked_again_only_once_both_have_new_secrets() {
     assert!(once(t1, &link).contains("Linked dc2 to dc1."));
     shows(s1, "dc2 must end its phase 2 first");
     s1.fails("rekey -finish -yes", "dc2 must end its phase 2 first");
-    once(d1, &t1.invite(""));
+    t1.ok("kv put -datacenter=dc1 linked again");
+    let invitation = t1.invite("");
+    forwarding(&client, "dc1", || once(d1, &invitation));
     for (host, agent) in [s1, t1].into_iter().zip(&agents) {
         is_done(host);
         trusts_none_of(agent, &old_roots);
@@ -281,6 +283,41 @@ fn a_removed_datacenter_returns_only_with_new_secrets_and_its_leaked_hosts_get_n
     eventually("it is refused", SOON, || leaf("late").body.contains("the service CA is new"));
     once(d1, &t1.invite(""));
     eventually("the new token gets one", SOON, || leaf("late").status == 200);
+}
+
+#[test]
+fn a_datacenter_that_is_created_after_a_rekeying_takes_only_data_from_a_leaked_snapshot() {
+    let Some(lab) = lab!() else { return };
+    let names = [("s1", 11), ("t1", 21), ("t2", 22), ("t3", 23)];
+    let [s1, t1, t2, t3] = &names.map(|(name, n)| Host::new(&lab, name, n));
+    let [_first, mut stolen] = two_datacenters(s1, t1);
+    t1.ok("kv put a old");
+    let local = json!({ "Local": true, "Policies": [{ "Name": "global-management" }] });
+    let local = send(&stolen, &secret(t1, "management"), "PUT /v1/acl/token", &local);
+    let leaked = [secret(t1, "management"), local["SecretID"].as_str().unwrap().to_owned()];
+    let snapshot = lab.path("leaked.snap").display().to_string();
+    t1.ok(&format!("snapshot save {snapshot}"));
+    stolen.kill();
+    s1.ok("hosts -remove-datacenter=dc2 -yes");
+    rekey(s1);
+    is_done(s1);
+
+    let mut second = t2.set_up(&s1.invite("-datacenter=dc2"));
+    t2.ok("kv put -datacenter=dc1 from dc2");
+    let old_roots = roots(&second);
+    let restored = t2.run(&format!("snapshot restore -yes {snapshot}"));
+    assert!(restored.stderr.contains("older than the last 'quorate rekey'"), "{restored:?}");
+    assert_eq!(t2.ok("kv get a"), "old");
+    leaked.iter().for_each(|secret| is_revoked(t2, secret));
+    assert!(roots(&second).iter().all(|root| old_roots.contains(root)));
+    t2.ok("kv put -datacenter=dc1 from dc2");
+
+    // A cluster that is created from the snapshot has the leaked secrets, and gets no link.
+    second.kill();
+    s1.ok("hosts -remove-datacenter=dc2 -yes");
+    let _third = t3.set_up(&format!("init -datacenter=dc2 -restore={snapshot}"));
+    assert_eq!(t3.ok("kv get a"), "old");
+    t3.fails(&format!("{} -yes", s1.invite("-datacenter=dc2")), "dc2 still has its former secrets");
 }
 
 #[test]

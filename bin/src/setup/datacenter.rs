@@ -159,7 +159,13 @@ async fn link_again(
     let data = site.data_dir();
     let primary = &contact.info.datacenter;
     let known = own.as_ref().ok().and_then(|own| own.datacenters.get(&primary.to_lowercase()));
-    if saved_reach(data).map_err(file_error(data))? == FormerReach::Servers {
+    let reach = saved_reach(data).map_err(file_error(data))?;
+    // The primary cannot always tell that itself: `init -restore` loses its list of exposed CAs, on
+    // either side. While former trust remains, an adoption is giving this datacenter new secrets.
+    let has_missed_rekeying = invitation.is_rekeyed
+        && reach == FormerReach::Nobody
+        && own.as_ref().is_ok_and(|own| !own.was_rekeyed);
+    if reach == FormerReach::Servers {
         return refuse("repeat this when 'quorate hosts' shows phase 2");
     } else if known.is_some_and(|site| site.exposed && site.shares_ca(&contact.info.cas)) {
         return refuse(still_exposed(primary));
@@ -176,6 +182,9 @@ async fn link_again(
         confirmed => return hand_over(site, &confirmed?),
     }
     request.trust_domain = kinship(own?, site.is_adopted(), contact, name)?;
+    if has_missed_rekeying {
+        return refuse(still_exposed(name));
+    }
     request.invitation = Some(invitation.secret());
     hand_over(site, &contact.link(invitation, secret, request).await?)
 }

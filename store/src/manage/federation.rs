@@ -31,7 +31,7 @@ use crate::{
     debug::shows,
     encoding::to_json,
     state::{
-        AGENT_CAS, Entry, Key, Op, SessionId, State, Verb,
+        AGENT_CAS, Entry, Key, Op, Rekeyed, SessionId, State, Verb,
         own::{FEDERATION_LINK, key},
     },
 };
@@ -93,6 +93,9 @@ pub struct Link {
     pub servers: Vec<(SocketAddr, SocketAddr)>,
     /// The keys of the WAN pool in Base64, the primary one first.
     pub keys: Vec<String>,
+    /// See [`AclState::rekeyed_at`], in the primary.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rekeyed_at: Option<u64>,
 }
 
 shows!(Link { primary });
@@ -497,7 +500,21 @@ pub(super) fn follow(cx: &PlanContext<'_>, told: &Federation, is_new: bool) -> H
     let mut ops = Vec::from_iter(update(cx.state, FEDERATION_LINK, link));
     ops.extend(update(cx.state, Federation::SITES, &told.sites));
     ops.extend(localize_management_tokens(cx));
+    if is_new {
+        ops.extend(inherit_rekeying(cx, link));
+    }
     commit(ops)
+}
+
+/// The operation that gives a datacenter which is younger than a rekeying the mark of that
+/// rekeying. It may replace a datacenter whose snapshots have leaked, and without the mark a restore
+/// would bring back their tokens and their agent CA, which the primary would then trust.
+fn inherit_rekeying(cx: &PlanContext<'_>, link: &Link) -> Option<Op> {
+    if cx.acls.was_rekeyed() {
+        return None;
+    }
+    let mark = Rekeyed { until: link.rekeyed_at?, roots: Vec::new(), is_done: true };
+    Some(put(Rekeyed::KEY.into(), &mark, None))
 }
 
 /// The operations that mark the tokens of servers as local which have enrolled before the link.
@@ -546,6 +563,8 @@ pub struct Overview {
     pub trust_domain: Option<String>,
     /// Whether replication would delete records that were created in this datacenter.
     pub has_own_records: bool,
+    /// Whether this datacenter was rekeyed, or first linked after a rekeying of the primary.
+    pub was_rekeyed: bool,
 }
 
 pub(super) fn overview(cx: &PlanContext<'_>) -> Overview {
@@ -560,5 +579,6 @@ pub(super) fn overview(cx: &PlanContext<'_>) -> Overview {
         has_hosts: records(cx.state).next().is_some(),
         trust_domain: if is_copy { root } else { None },
         has_own_records: cx.primary.is_some() && !is_copy && primary::has_own_records(cx),
+        was_rekeyed: cx.acls.was_rekeyed(),
     }
 }

@@ -2,7 +2,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use store::{
-    access::Caller,
+    access::{AclState, Caller},
     manage::ops::{EnrollDatacenter, Refusal, Site, SiteRequest},
 };
 
@@ -37,6 +37,7 @@ impl HostAdmission {
             self.leader.run(&Caller::Anybody, EnrollDatacenter { site: (request, is_in_pool) });
         let mut sites = answer.await.map_err(|e| failed(&e.to_string()))??;
         sites.insert(info.datacenter.to_lowercase(), Site { cas: info.cas, ..Site::default() });
-        Ok(SiteGrant { sites, keys, servers: wan.addresses(&info.datacenter) })
+        let rekeyed_at = self.access.with_book(AclState::rekeyed_at);
+        Ok(SiteGrant { sites, keys, servers: wan.addresses(&info.datacenter), rekeyed_at })
     }
 }

@@ -200,8 +200,9 @@ pub(super) async fn request_link(
         EnrollResponse::Federated(grant) => Some(grant),
         _ => None,
     };
-    let SiteGrant { sites, keys, servers } = ask_in_turn(trusted, servers, &request, read).await?;
-    Ok(Federation { sites, link: Some(Link { keys, servers, ..link }) })
+    let SiteGrant { sites, keys, servers, rekeyed_at } =
+        ask_in_turn(trusted, servers, &request, read).await?;
+    Ok(Federation { sites, link: Some(Link { keys, servers, rekeyed_at, ..link }) })
 }
 
 fn anybody() -> Result<Arc<Certificates>, EnrollError> {

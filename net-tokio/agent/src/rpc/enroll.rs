@@ -207,6 +207,8 @@ pub struct SiteGrant {
     pub keys: Vec<String>,
     /// The WAN gossip address and the server address of the primary's live servers.
     pub servers: Vec<(SocketAddr, SocketAddr)>,
+    /// When the primary was last rekeyed, in milliseconds since 1970.
+    pub rekeyed_at: Option<u64>,
 }
 
 store::shows!(SiteGrant { servers });

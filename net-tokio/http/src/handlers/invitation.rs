@@ -137,6 +137,7 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
     random::fill(&mut secret).map_err(ApiError::internal)?;
     let is_server = terms.is_server || datacenter.is_some();
     let mut invitation = Invitation::new(is_server, servers, &info.cas, secret);
+    invitation.is_rekeyed = handle.access().with_book(AclState::was_rekeyed);
     let create = CreateInvitation::new(&invitation.secret(), terms);
     let created = if let Some(name) = datacenter {
         invitation.datacenter = Some(name.to_ascii_lowercase());
@@ -145,7 +146,6 @@ pub(crate) async fn create(handle: &AgentHandle, call: &Call<'_>) -> Result<Repl
         if handle.access().with_book(|acls| acls.was_open().is_some()) {
             invitation.adopts = Adopts::Hosts;
         }
-        invitation.is_rekeyed = handle.access().with_book(AclState::was_rekeyed);
         store.run(call.caller, create).await?
     };
     let mut created = match created {

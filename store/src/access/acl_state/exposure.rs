@@ -25,6 +25,12 @@ impl AclState {
         self.rekeyed.is_some()
     }
 
+    /// When the latest rekeying gave up on the former secrets, in milliseconds since 1970.
+    #[doc(hidden)]
+    pub fn rekeyed_at(&self) -> Option<u64> {
+        self.rekeyed.as_ref().map(|mark| mark.until)
+    }
+
     /// Whether a rekeying has begun, and still waits for hosts.
     #[doc(hidden)]
     pub fn is_rekeying(&self) -> bool {
