@@ -17,13 +17,15 @@
 //! - `external` has the external nodes.
 //! - `write_ids` remembers the latest writes, so that none is carried out twice.
 //! - `keys` has keys with their entries.
+//! - `entries` keeps those entries in order.
+//! - `page` packs neighbouring entries into one allocation.
 //! - `expiry` has the times at which keys are deleted.
 //! - `sessions` hold locks.
 //! - `delays` has the lock delays.
 //! - `servers` keep the log.
 //! - `snapshot_format` has the versions of snapshots.
 //! - `source` joins the parts of a snapshot.
-//! - `sized` counts the bytes of keys and sessions.
+//! - `sized` counts the bytes of sessions and lock delays.
 //! - `shareable` lets another thread read a collection without a copy.
 //! - `own` has the keys of the cluster's internal records, such as tokens and CAs.
 //! - [`migration`] has the records of a live migration from Consul.
@@ -32,6 +34,7 @@ mod codec;
 mod command;
 mod cost;
 mod delays;
+mod entries;
 mod expiry;
 #[doc(hidden)]
 pub mod external;
@@ -42,6 +45,7 @@ mod locks;
 mod machine;
 pub mod migration;
 pub(crate) mod own;
+mod page;
 mod parts;
 mod query;
 mod rekeyed;

@@ -39,7 +39,7 @@ pub(super) fn excess(who: &Who, state: &State, ops: &[Op]) -> Option<(u32, Refus
             return Some((place, Refused::Denied(why)));
         }
         let is_read = |key: &str| key == &*op.key || is_tree && key.starts_with(&*op.key);
-        let stored = state.keys().tree(&op.key).map(|(key, entry)| (&**key, entry.value.len()));
+        let stored = state.keys().scan(&op.key).map(|entry| (entry.key, entry.value.len()));
         let stored = stored.take_while(|(key, _)| is_read(key));
         let written = ops.iter().take(place as usize).filter_map(written);
         let all = stored.chain(written.filter(|(key, _)| is_read(key)));

@@ -90,7 +90,7 @@ fn growth(table: &Table, ops: &[Op]) -> Result<u64, QuotaError> {
     let mut sizes = BTreeMap::new();
     for op in ops {
         if let Some((key, value_bytes)) = written(op) {
-            if key.len() > MAX_KEY_BYTES && table.get(key).is_none() {
+            if key.len() > MAX_KEY_BYTES && table.peek(key).is_none() {
                 return Err(QuotaError::KeyTooLong(key.len()));
             }
             sizes.insert(key, entry_bytes(key, value_bytes));
@@ -98,6 +98,7 @@ fn growth(table: &Table, ops: &[Op]) -> Result<u64, QuotaError> {
             sizes.insert(&*op.key, 0);
         }
     }
-    let stored = sizes.keys().filter_map(|key| Some(entry_bytes(key, table.get(key)?.value.len())));
+    let stored =
+        sizes.keys().filter_map(|key| Some(entry_bytes(key, table.peek(key)?.value.len())));
     Ok(sizes.values().sum::<u64>().saturating_sub(stored.sum()))
 }

@@ -51,7 +51,7 @@ impl State {
         let most = limit.saturating_add(1);
         match query {
             Query::Tree(prefix) | Query::Names(prefix, _) => self.keys.records_below(prefix, most),
-            Query::Own(prefix) => self.own.tree(prefix).take(most).count(),
+            Query::Own(prefix) => self.own.scan(prefix).take(most).count(),
             Query::Ops(ops) => self.cost_of_transaction(ops, limit),
             Query::Sessions(_) => self.sessions.iter().len(),
             Query::Snapshot | Query::Access(_) => self.records(),
@@ -68,8 +68,8 @@ impl State {
     fn deletes_keys(&self, command: &Command) -> bool {
         match command {
             Command::Keys(ops) => ops.iter().any(|op| match op.verb {
-                Verb::Delete | Verb::DeleteCas(_) => self.keys.get(&op.key).is_some(),
-                Verb::DeleteTree => self.keys.tree(&op.key).next().is_some(),
+                Verb::Delete | Verb::DeleteCas(_) => self.keys.peek(&op.key).is_some(),
+                Verb::DeleteTree => self.keys.scan(&op.key).next().is_some(),
                 _ => false,
             }),
             Command::End { sessions, .. } => {
@@ -88,7 +88,7 @@ impl State {
         for op in ops {
             let Some(rest) = most.checked_sub(cost) else { break };
             cost += match &op.verb {
-                Verb::GetTree | Verb::DeleteTree => table.tree(&op.key).take(rest).count(),
+                Verb::GetTree | Verb::DeleteTree => table.scan(&op.key).take(rest).count(),
                 _ => {
                     op.external_change().map_or(0, |change| external::cost(&self.own, change, rest))
                 }

@@ -243,14 +243,18 @@ impl Journal {
         let mut changes = Vec::with_capacity(replaced.len());
         for Replaced { key, entry, expires } in replaced {
             let is_kept = self.settings.keeps_values_of(&key);
-            let side = |entry: &Entry, expires: Option<u64>| Side {
-                value: is_kept.then(|| entry.value.clone()),
+            let before = entry.map(|entry| Side {
+                value: is_kept.then_some(entry.value),
                 flags: entry.flags,
                 session: entry.session,
                 expires,
-            };
-            let before = entry.map(|entry| side(&entry, expires));
-            let after = keys.get(&key).map(|entry| side(entry, keys.expiry().of(&key)));
+            });
+            let after = keys.peek(&key).map(|entry| Side {
+                value: is_kept.then(|| entry.to_value()),
+                flags: entry.flags,
+                session: entry.session,
+                expires: keys.expiry().of(&key),
+            });
             if before.is_some() || after.is_some() {
                 let title = String::new();
                 let scopes = Vec::new();

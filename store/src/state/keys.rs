@@ -8,12 +8,14 @@ use std::{
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+pub use super::page::Entry;
 use super::{
+    entries::Entries,
     expiry::Expiry,
     own::Key,
+    page::Stored,
     sessions::{Behavior, Session, SessionId, Sessions},
     shareable::Shareable,
-    sized::{QuotaSize, SizedMap},
 };
 use crate::{
     encoding::{from_json, to_json},
@@ -27,38 +29,9 @@ const MAX_EXPIRED_PER_ENTRY: usize = 4096;
 /// What an entry counts towards the quota besides its key and value.
 const ENTRY_OVERHEAD_BYTES: usize = 256;
 
-/// The value of a key, with its lock and its indexes.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
-    /// The value.
-    pub value: Bytes,
-    /// A number that the client has chosen.
-    pub flags: u64,
-    /// The session that holds the lock.
-    pub session: Option<SessionId>,
-    /// How many times the lock was acquired.
-    pub lock_index: u64,
-    /// The index at which the key was created.
-    pub create_index: u64,
-    /// The index of the last change.
-    pub modify_index: u64,
-}
-
-impl Entry {
-    fn without_value(&self) -> Self {
-        Self { value: Bytes::new(), ..self.clone() }
-    }
-}
-
 /// What a key with a value of this size counts towards the quota, in bytes.
 pub(crate) const fn entry_bytes(key: &str, value_bytes: usize) -> u64 {
     (key.len() + value_bytes + ENTRY_OVERHEAD_BYTES) as u64
-}
-
-impl QuotaSize<Key> for Entry {
-    fn quota_bytes(&self, key: &Key) -> u64 {
-        entry_bytes(key, self.value.len())
-    }
 }
 
 /// An operation on a key.
@@ -204,7 +177,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredTable")]
 pub struct Table {
-    entries: SizedMap<Key, Entry>,
+    entries: Entries,
     /// The locked keys of each session.
     locks: Shareable<BTreeSet<(SessionId, Key)>>,
     deleted: Shareable<BTreeMap<Key, Deleted>>,
@@ -223,7 +196,7 @@ pub struct Table {
 /// The fields of a [`Table`] that a snapshot has.
 #[derive(Deserialize)]
 struct StoredTable {
-    entries: SizedMap<Key, Entry>,
+    entries: Entries,
     locks: Shareable<BTreeSet<(SessionId, Key)>>,
     deleted: Shareable<BTreeMap<Key, Deleted>>,
     forgotten: Deleted,
@@ -292,8 +265,8 @@ impl Table {
 
     /// Number of keys and tombstones below `prefix`, but at most `most`.
     pub(super) fn records_below(&self, prefix: &str, most: usize) -> usize {
-        let tombstones = within(&self.deleted, prefix).map(|(key, _)| key);
-        self.tree(prefix).map(|(key, _)| key).chain(tombstones).take(most).count()
+        let tombstones = within(&self.deleted, prefix).map(|(key, _)| &**key);
+        self.scan(prefix).map(|entry| entry.key).chain(tombstones).take(most).count()
     }
 
     /// How many tombstones a restore has left above their limit. The next deletion visits them.
@@ -303,22 +276,38 @@ impl Table {
 
     /// Whether the table has no keys.
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.len() == 0
     }
 
     /// Size of all keys and values in bytes.
     pub fn size(&self) -> usize {
-        self.entries.iter().map(|(key, e)| key.len() + e.value.len() + 64).sum()
+        self.entries.bytes() + 64 * self.len()
     }
 
     /// What all entries count towards the quota, in bytes.
     pub(crate) const fn quota_bytes(&self) -> u64 {
-        self.entries.bytes()
+        (self.entries.bytes() + ENTRY_OVERHEAD_BYTES * self.entries.len()) as u64
     }
 
-    /// The entry of a key.
+    /// The entry of a key. That entry and its neighbours then take more memory until one of them
+    /// changes, which [`Table::read`] avoids.
     pub fn get(&self, key: &str) -> Option<&Entry> {
         self.entries.get(key)
+    }
+
+    /// Like [`Table::get`], at no cost in memory. A server reads KV keys only in this way.
+    pub(crate) fn peek(&self, key: &str) -> Option<Stored<'_>> {
+        self.entries.peek(key)
+    }
+
+    /// Like [`Table::tree`], at no cost in memory. A server lists KV keys only in this way.
+    pub(crate) fn scan<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = Stored<'a>> {
+        self.entries.scan(prefix).take_while(move |entry| entry.key.starts_with(prefix))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn unpacked_pages(&self) -> usize {
+        self.entries.unpacked_pages()
     }
 
     /// When keys expire.
@@ -326,9 +315,11 @@ impl Table {
         &self.expiry
     }
 
-    /// All entries whose key begins with `prefix`, sorted by key.
+    /// All entries whose key begins with `prefix`, sorted by key. They then take more memory, as
+    /// after [`Table::get`].
     pub fn tree<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (&'a Key, &'a Entry)> {
-        within(&self.entries, prefix)
+        let from = self.entries.range(Bound::Included(prefix));
+        from.take_while(move |(key, _)| key.starts_with(prefix))
     }
 
     /// The keys whose lock a session holds.
@@ -343,12 +334,12 @@ impl Table {
     }
 
     pub(super) fn copy_tree(&self, prefix: &str) -> Vec<(Key, Entry)> {
-        self.tree(prefix).map(|(key, entry)| (key.clone(), entry.clone())).collect()
+        self.scan(prefix).map(|entry| (entry.key.into(), entry.to_entry())).collect()
     }
 
     /// Like [`Table::tree`], but takes ownership of the prefix and yields only the entries.
     pub(crate) fn entries_below(&self, prefix: Key) -> impl Iterator<Item = &Entry> {
-        let from = self.entries.range(Key::clone(&prefix)..);
+        let from = self.entries.range(Bound::Included(&prefix));
         from.take_while(move |(key, _)| key.starts_with(&*prefix)).map(|(_, entry)| entry)
     }
 
@@ -359,12 +350,12 @@ impl Table {
 
     /// All entries from `start` on, in order.
     pub(super) fn starting_at(&self, start: Bound<Key>) -> impl Iterator<Item = (&Key, &Entry)> {
-        self.entries.range((start, Bound::Unbounded))
+        self.entries.range(start.as_ref().map(|key| &**key))
     }
 
     /// The index of the last change of a key, or of its deletion. At least 1.
     pub fn index_of(&self, key: &str) -> u64 {
-        self.get(key).map_or_else(|| self.deleted(key).index, |e| e.modify_index).max(1)
+        self.peek(key).map_or_else(|| self.deleted(key).index, |e| e.modify_index).max(1)
     }
 
     /// The index of the last change of any key that begins with `prefix`. At least 1.
@@ -378,7 +369,7 @@ impl Table {
     /// Consul depends on that. It watches its prefixes one after the other, most of them are empty,
     /// and it would wait at each for a minute before it got to the one that has changed.
     pub(super) fn index_of_listing(&self, prefix: &str) -> u64 {
-        if self.tree(prefix).next().is_none() {
+        if self.scan(prefix).next().is_none() {
             return self.last_write.max(1);
         }
         self.index_of_tree(prefix)
@@ -390,11 +381,10 @@ impl Table {
     pub(crate) fn watched_prefix<'a>(&self, prefix: &'a str) -> &'a str {
         // Find the longest beginning that `prefix` shares with any key. It is enough to check the
         // two keys that sort directly before and after it.
-        let mut before = self.entries.range::<str, _>((Bound::Unbounded, Bound::Excluded(prefix)));
-        let mut after = self.entries.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
-        let neighbours = before.next_back().into_iter().chain(after.next());
+        let before = self.entries.peek_before(prefix);
+        let neighbours = before.into_iter().chain(self.entries.scan(prefix).next());
         let shared = neighbours
-            .map(|(key, _)| key.bytes().zip(prefix.bytes()).take_while(|(a, b)| a == b).count())
+            .map(|e| e.key.bytes().zip(prefix.bytes()).take_while(|(a, b)| a == b).count())
             .max()
             .unwrap_or(0);
         if shared == prefix.len() {
@@ -407,7 +397,7 @@ impl Table {
     /// Whether it is certain that no key below `prefix` has changed after `index`. Looks at no more
     /// than `limit` keys.
     pub(crate) fn is_quiet_after(&self, prefix: &str, index: u64, limit: usize) -> bool {
-        let live = self.tree(prefix).map(|(_, e)| e.modify_index);
+        let live = self.scan(prefix).map(|e| e.modify_index);
         let deleted = within(&self.deleted, prefix).map(|(_, d)| d.index);
         let mut writes = live.chain(deleted).enumerate();
         self.forgotten.index <= index && writes.all(|(seen, write)| seen < limit && write <= index)
@@ -426,7 +416,7 @@ impl Table {
     }
 
     fn last_write_below(&self, prefix: &str) -> u64 {
-        let live = self.tree(prefix).map(|(_, e)| e.modify_index);
+        let live = self.scan(prefix).map(|e| e.modify_index);
         let deleted = within(&self.deleted, prefix).map(|(_, d)| d.index);
         live.chain(deleted).max().unwrap_or(0).max(self.forgotten.index)
     }
@@ -494,7 +484,7 @@ impl Table {
     }
 
     fn forget_time_if_deleted(&mut self, key: &Key) {
-        if self.expiry.of(key).is_some() && self.get(key).is_none() {
+        if self.expiry.of(key).is_some() && self.peek(key).is_none() {
             self.expiry.set(key, None);
         }
     }
@@ -516,10 +506,10 @@ impl Table {
     /// Fails if a required key is missing, or the checked condition does not hold.
     pub fn read(&self, op: &Op) -> Result<Found, Refused> {
         let key = &op.key;
-        let current = self.get(key);
-        let checked = |entry: &Entry| Ok(Found::Changed(key.clone(), entry.without_value()));
+        let current = self.peek(key);
+        let checked = |entry: Stored<'_>| Ok(Found::Changed(key.clone(), entry.without_value()));
         match (&op.verb, current) {
-            (Verb::Get, Some(entry)) => Ok(Found::Read(vec![(key.clone(), entry.clone())])),
+            (Verb::Get, Some(entry)) => Ok(Found::Read(vec![(key.clone(), entry.to_entry())])),
             (Verb::GetTree, _) => Ok(Found::Read(self.copy_tree(key))),
             (Verb::CheckNotExists, Some(_)) => Err(Refused::Exists),
             (Verb::CheckIndex(index), Some(e)) if e.modify_index == *index => checked(e),
@@ -550,7 +540,7 @@ impl Table {
             return self.read(&op);
         }
         let Op { key, verb } = op;
-        let old = self.get(&key).cloned();
+        let old = self.peek(&key).map(Stored::to_entry);
         let modified = old.as_ref().map_or(0, |e| e.modify_index);
         let lock_index = self.deleted(&key).lock_index;
         let fresh = || Entry { create_index: index, lock_index, ..Entry::default() };
@@ -594,7 +584,7 @@ impl Table {
             }
             Verb::Expire { .. } => return old.map(|_| Found::Nothing).ok_or(Refused::Missing),
             Verb::DeleteTree => {
-                let keys: Vec<Key> = self.tree(&key).map(|(k, _)| k.clone()).collect();
+                let keys: Vec<Key> = self.scan(&key).map(|entry| entry.key.into()).collect();
                 keys.into_iter().for_each(|k| self.delete(index, k, undo));
                 return Ok(Found::Nothing);
             }
@@ -609,16 +599,18 @@ impl Table {
             undo.push(self.replaced(key.clone(), old));
             self.put(key.clone(), new.clone());
         }
-        Ok(Found::Changed(key, new.without_value()))
+        Ok(Found::Changed(key, Entry { value: Bytes::new(), ..new }))
     }
 
     pub(super) fn put(&mut self, key: Key, entry: Entry) {
-        self.take(&key);
+        if let Some(holder) = self.peek(&key).and_then(|old| old.session) {
+            self.locks.remove(&(holder, key.clone()));
+        }
         if let Some(session) = entry.session {
             self.locks.insert((session, key.clone()));
         }
         self.last_write = self.last_write.max(entry.modify_index);
-        self.entries.insert(key, entry);
+        self.entries.insert(&key, entry);
     }
 
     pub(super) fn take(&mut self, key: &Key) -> Option<Entry> {
@@ -672,23 +664,24 @@ impl Table {
 
     /// A table with only the entries whose key satisfies `is_meant`, and without tombstones.
     pub(super) fn part(&self, is_meant: fn(&str) -> bool) -> Self {
-        let entries = self.entries.iter().filter(|(key, _)| is_meant(key));
-        let entries: BTreeMap<_, _> = entries.map(|(k, e)| (k.clone(), e.clone())).collect();
-        let last_write = entries.values().map(|entry| entry.modify_index).max().unwrap_or(0);
-        Self { entries: entries.into(), last_write, ..Self::default() }
+        let mut part = Self::default();
+        for entry in self.scan("").filter(|entry| is_meant(entry.key)) {
+            part.entries.insert(entry.key, entry.to_entry());
+        }
+        part.last_write = part.last_write_below("");
+        part
     }
 
     /// The sets and deletes that make this table equal to `old`, a table from a snapshot or an
     /// import, for all keys that satisfy `is_meant`.
     pub(super) fn towards(&self, old: &Self, is_meant: impl Fn(&str) -> bool) -> Vec<Op> {
-        let op = |key: &Key, verb| Op { key: key.clone(), verb };
-        let gone = self.entries.keys().filter(|key| is_meant(key) && old.get(key).is_none());
-        let is_other = |(key, entry): &(&Key, &Entry)| {
-            is_meant(key) && self.get(key).is_none_or(|now| now.value != entry.value)
+        let gone = self.scan("").filter(|now| is_meant(now.key) && old.peek(now.key).is_none());
+        let is_other = |entry: &Stored<'_>| {
+            is_meant(entry.key) && self.peek(entry.key).is_none_or(|now| now.value != entry.value)
         };
-        let other = old.entries.iter().filter(is_other);
-        let set = other.map(|(key, entry)| op(key, Verb::Set(entry.value.clone(), entry.flags)));
-        gone.map(|key| op(key, Verb::Delete)).chain(set).collect()
+        let other = old.scan("").filter(is_other);
+        let set = other.map(|e| Op { key: e.key.into(), verb: Verb::Set(e.to_value(), e.flags) });
+        gone.map(|now| delete(now.key.into())).chain(set).collect()
     }
 
     /// Empties all values to save memory before a snapshot restore. [`Table::replace`], which
@@ -707,8 +700,8 @@ impl Table {
         let before = std::mem::take(&mut self.entries);
         let mut entries = old.entries;
         entries.change_all(|key, entry| {
-            let last = |e: &Entry| Deleted { index: e.modify_index, lock_index: e.lock_index };
-            let last = before.get(key).map_or_else(|| self.deleted(key), last);
+            let last = |e: Stored<'_>| Deleted { index: e.modify_index, lock_index: e.lock_index };
+            let last = before.peek(key).map_or_else(|| self.deleted(key), last);
             if !keeps_indexes || entry.modify_index <= last.index {
                 entry.create_index = index;
                 entry.modify_index = index;
@@ -716,8 +709,8 @@ impl Table {
             let next = last.lock_index.saturating_add(u64::from(last.lock_index > 0));
             entry.lock_index = entry.lock_index.max(next);
         });
-        let deleted = |e: &Entry| Deleted { index, lock_index: e.lock_index };
-        self.deleted.extend(before.iter().map(|(key, e)| (key.clone(), deleted(e))));
+        let deleted = |e: Stored<'_>| Deleted { index, lock_index: e.lock_index };
+        self.deleted.extend(before.scan("").map(|e| (e.key.into(), deleted(e))));
         self.forgotten.index = index;
         self.entries = entries;
         self.locks = old.locks;

@@ -502,8 +502,8 @@ impl State {
         let _ = self.run_own(self.own_ops_of_import(&own, purpose, flags), changed);
         if purpose == ImportPurpose::Handover {
             // Consul's snapshots lack the lock delays, so any lock that is free may have one.
-            let free = keys.tree("").filter(|(_, e)| e.lock_index > 0 && e.session.is_none());
-            self.sessions.assume_delays(self.client_index(), free.map(|(key, _)| key.clone()));
+            let free = keys.scan("").filter(|e| e.lock_index > 0 && e.session.is_none());
+            self.sessions.assume_delays(self.client_index(), free.map(|entry| entry.key.into()));
             // Drop the local KV table with its indexes, so that every key keeps the index that
             // clients know from Consul.
             self.keys = Table::default();

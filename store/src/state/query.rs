@@ -132,7 +132,7 @@ impl State {
     pub fn answer(&self, query: &Query) -> Answer {
         match query {
             Query::Key(key) => Answer::Entries(
-                self.keys.get(key).map(|e| (key.clone(), e.clone())).into_iter().collect(),
+                self.keys.peek(key).map(|e| (key.clone(), e.to_entry())).into_iter().collect(),
             ),
             Query::Expiry(key) => Answer::Expiry(self.keys.expiry().of(key)),
             Query::Tree(key) => Answer::Entries(self.keys.copy_tree(key)),
@@ -173,7 +173,7 @@ impl State {
         visible: impl Fn(&str) -> bool,
     ) -> Vec<String> {
         let mut names: Vec<String> = Vec::new();
-        for (key, _) in self.keys.tree(prefix).filter(|(key, _)| visible(key)) {
+        for key in self.keys.scan(prefix).map(|entry| entry.key).filter(|key| visible(key)) {
             let rest = &key[prefix.len()..];
             // `find` begins by reading the whole separator, however short the key is.
             let can_occur = (1..=rest.len()).contains(&separator.len());

@@ -366,3 +366,39 @@ fn lock_indexes_go_on_above_the_floor_which_older_servers_cannot_skip() {
     ["held", "new"].iter().for_each(|key| log.op(key, Verb::Lock(text(""), 0, id)).unwrap());
     assert_eq!(["held", "new", "plain"].map(|key| log.entry(key).lock_index), [1, 7001, 0]);
 }
+
+#[test]
+fn no_command_or_query_unpacks_the_keys() {
+    let mut log = Log::new();
+    let holder = log.create(session(1));
+    let stamp = journal::Stamp::new(1, &crate::journal::Author::default());
+    for n in 0..200 {
+        log.apply(set(&format!("a/{n}"), "value").stamped(&stamp).unwrap());
+    }
+    let key = Key::from("a/1");
+    let verbs = [
+        Verb::Get,
+        Verb::GetTree,
+        Verb::CheckNotExists,
+        Verb::Lock(text("held"), 0, holder),
+        Verb::Expire { after_ms: 1, now_ms: 1 },
+        Verb::DeleteCas(1),
+        Verb::DeleteTree,
+    ];
+    let restore = Command::Restore { offset: 0, part: log.state.to_bytes().into(), is_last: true };
+    let on_key = |verb| Command::Keys(vec![Op { key: key.clone(), verb }]);
+    let end = Command::End { sessions: vec![holder], delays: Vec::new() };
+    for command in verbs.map(on_key).into_iter().chain([end, Command::Expire(9), restore]) {
+        log.state.cost(&command, 1000);
+        log.apply(command);
+        let names = Query::Names("a/".into(), "/".into());
+        for query in [Query::Key("a/2".into()), Query::Tree("a/".into()), names, Query::Snapshot] {
+            log.state.cost_of_query(&query, 1000);
+            log.state.index_of(&log.state.waking_topic(&query));
+            log.state.answer(&query);
+        }
+        assert_eq!(log.state.keys().unpacked_pages(), 0);
+    }
+    log.entry("a/2");
+    assert_eq!(log.state.keys().unpacked_pages(), 1);
+}

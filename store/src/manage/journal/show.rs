@@ -171,8 +171,8 @@ pub(super) fn entry(
     if let Some(Side { value: value @ None, .. }) = &mut after
         && kind == Kind::Key
     {
-        let current = state.keys().get(&change.id).filter(|now| now.modify_index == write.index);
-        *value = current.map(|now| now.value.clone());
+        let current = state.keys().peek(&change.id).filter(|now| now.modify_index == write.index);
+        *value = current.map(|now| now.to_value());
     }
     Entry {
         id: write.index,

@@ -108,8 +108,8 @@ struct Current {
 
 fn current(cx: &PlanContext<'_>, change: &Change) -> Option<Current> {
     if change.kind == Kind::Key {
-        let now = cx.state.keys().get(&change.id)?;
-        let value = Some(now.value.clone());
+        let now = cx.state.keys().peek(&change.id)?;
+        let value = Some(now.to_value());
         let expires = cx.state.keys().expiry().of(&change.id);
         let side = Side { value, flags: now.flags, session: now.session, expires };
         return Some(Current { side, index: now.modify_index, is_hidden: false });
