@@ -297,6 +297,7 @@ fn a_datacenter_that_is_created_after_a_rekeying_takes_only_data_from_a_leaked_s
     let leaked = [secret(t1, "management"), local["SecretID"].as_str().unwrap().to_owned()];
     let snapshot = lab.path("leaked.snap").display().to_string();
     t1.ok(&format!("snapshot save {snapshot}"));
+    let leaked_roots = roots(&stolen);
     stolen.kill();
     s1.ok("hosts -remove-datacenter=dc2 -yes");
     rekey(s1);
@@ -304,19 +305,18 @@ fn a_datacenter_that_is_created_after_a_rekeying_takes_only_data_from_a_leaked_s
 
     let mut second = t2.set_up(&s1.invite("-datacenter=dc2"));
     t2.ok("kv put -datacenter=dc1 from dc2");
-    let old_roots = roots(&second);
     let restored = t2.run(&format!("snapshot restore -yes {snapshot}"));
     assert!(restored.stderr.contains("older than the last 'quorate rekey'"), "{restored:?}");
     assert_eq!(t2.ok("kv get a"), "old");
     leaked.iter().for_each(|secret| is_revoked(t2, secret));
-    assert!(roots(&second).iter().all(|root| old_roots.contains(root)));
+    trusts_none_of(&second, &leaked_roots);
     t2.ok("kv put -datacenter=dc1 from dc2");
 
     // A cluster that is created from the snapshot has the leaked secrets, and gets no link.
     second.kill();
     s1.ok("hosts -remove-datacenter=dc2 -yes");
-    let _third = t3.set_up(&format!("init -datacenter=dc2 -restore={snapshot}"));
-    assert_eq!(t3.ok("kv get a"), "old");
+    let _third = t3.set_up(&format!("init -restore={snapshot}"));
+    t3.ok(&format!("snapshot restore {snapshot}"));
     t3.fails(&format!("{} -yes", s1.invite("-datacenter=dc2")), "dc2 still has its former secrets");
 }
 

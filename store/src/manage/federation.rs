@@ -507,8 +507,8 @@ pub(super) fn follow(cx: &PlanContext<'_>, told: &Federation, is_new: bool) -> H
 }
 
 /// The operation that gives a datacenter which is younger than a rekeying the mark of that
-/// rekeying. It may replace a datacenter whose snapshots have leaked, and without the mark a restore
-/// would bring back their tokens and their agent CA, which the primary would then trust.
+/// rekeying. It may replace a datacenter whose snapshots have leaked, and without the mark a
+/// restore would bring back their tokens and their agent CA, which the primary would then trust.
 fn inherit_rekeying(cx: &PlanContext<'_>, link: &Link) -> Option<Op> {
     if cx.acls.was_rekeyed() {
         return None;
