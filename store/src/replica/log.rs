@@ -11,6 +11,10 @@ use raft::{
 use super::convert::{HardState, Position};
 use crate::state::Servers;
 
+/// Maximum number of applied entries in memory. A small entry takes about twice its [`size`] there,
+/// so a limit in bytes is not enough. This is several seconds of writes at the highest rate.
+const MAX_ENTRIES: usize = 100_000;
+
 /// The log entries in memory, and the hard state and configuration with which `raft` starts.
 pub(super) struct Log {
     pub(super) hard: HardState,
@@ -68,13 +72,19 @@ impl Log {
         self.new_bytes = 0;
     }
 
-    /// Drops the oldest applied entries until the log has at most `max_bytes`. Unapplied entries
-    /// stay.
+    /// Drops the oldest applied entries until the log has at most `max_bytes` and
+    /// [`MAX_ENTRIES`]. Unapplied entries stay.
     pub(super) fn compact(&mut self, max_bytes: usize) {
-        while self.base.index < self.applied && self.bytes > max_bytes {
+        while self.base.index < self.applied
+            && (self.bytes > max_bytes || self.entries.len() > MAX_ENTRIES)
+        {
             let Some(e) = self.entries.pop_front() else { return };
             self.bytes -= size(&e);
             self.base = Position { term: e.term, index: e.index };
+        }
+        if self.entries.len() <= MAX_ENTRIES {
+            // A restart loads all entries since the last snapshot, which may be far more.
+            self.entries.shrink_to(MAX_ENTRIES.next_power_of_two());
         }
         debug_assert_eq!(self.entries.is_empty(), self.bytes == 0, "the size follows the entries");
     }
@@ -144,5 +154,24 @@ impl Storage for Log {
         meta.term = self.term(self.applied)?;
         meta.set_conf_state(self.servers.clone());
         Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_log_of_small_entries_gives_its_memory_back_once_they_are_applied() {
+        let mut log = Log::new(HardState::default(), &Servers::default(), Position::default(), 0);
+        let count = 3 * MAX_ENTRIES as u64;
+        log.append(&Vec::from_iter((1..=count).map(|index| Entry { index, ..Entry::default() })));
+        log.applied = 10;
+        log.compact(usize::MAX);
+        assert_eq!(log.base.index, 10);
+        log.applied = count;
+        log.compact(usize::MAX);
+        assert_eq!(log.after(log.base.index).count(), MAX_ENTRIES);
+        assert!(log.entries.capacity() < 2 * MAX_ENTRIES);
     }
 }

@@ -1,8 +1,9 @@
 //! The entries of a table, sorted by key and packed into pages. They are encoded as a plain map.
 //!
-//! There are two ways to read them. `peek` and `scan` borrow from the pages, and are for KV keys, of
-//! which there can be millions. `get` and `range` return references to structs, so they unpack the
-//! pages that they visit, which then take several times the memory. They are for internal records.
+//! There are two ways to read them. `peek` and `scan` borrow from the pages, and are for KV keys,
+//! of which there can be millions. `get` and `range` return references to structs, so they unpack
+//! the pages that they visit, which then take several times the memory. They are for the internal
+//! records.
 
 use std::{collections::BTreeMap, fmt, ops::Bound, sync::Arc};
 
