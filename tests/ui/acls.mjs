@@ -68,16 +68,31 @@ const administer = size => async (tab, one) => {
 await scenario(setup, {
   async 'a wrong secret is refused'(tab, one) {
     await tab.open(one, 'tokens');
-    await tab.shows('acl:read', 'You are not logged in.');
+    await tab.shows('Log in to quorate', 'This cluster is protected by ACLs.');
+    await tab.has('document.activeElement.id', 'token');
+    await tab.has('document.getElementById("menu").checkVisibility()', false);
     for (const wrong of ['wrong', '“quoted”']) {
-      await tab.fill({ 'ACL token': wrong });
-      await tab.type('Enter');
+      // The refused secret is selected, so the next one replaces it.
+      await tab.type(wrong, 'Enter');
       await tab.shows('does not know this ACL token');
+      await tab.has('document.activeElement.value', wrong);
     }
     assert.equal(await tab.value('localStorage.length'), 0);
     await tab.inspect('login');
-    await tab.logIn(ROOT);
+    await tab.type(ROOT, 'Enter');
     await tab.shows('your token');
+  },
+
+  async 'a reader without a token logs in from the header, and returns to the view'(tab) {
+    const open = await server(12, ACLS.replace('deny', 'allow'));
+    await tab.open(open, 'services/consul');
+    await tab.shows('1 instance', 'You are not logged in.');
+    await tab.click('Log in');
+    await tab.shows('only the permissions of the anonymous token');
+    await tab.type(ROOT, 'Enter');
+    await tab.shows('Log out', '1 instance');
+    assert.equal(await tab.value('location.hash'), '#/services/consul');
+    await open.kill();
   },
   'policies and tokens on a desktop': administer('desktop'),
   'policies and tokens on a phone': administer('phone'),
@@ -93,7 +108,7 @@ await scenario(setup, {
     await tab.inspect('token-gone');
     const other = await tab.another();
     await other.open(one, 'tokens');
-    await other.shows('Enter the SecretID');
+    await other.shows('Log in to quorate', 'expired or been deleted');
     await other.logIn((await one.token('second', 'acl = "write"')).SecretID);
     await other.call('Page.navigate', { url: 'about:blank' });
     await tab.call('Page.bringToFront');
@@ -108,7 +123,7 @@ await scenario(setup, {
     await other.click('Log out');
     for (const each of [other, tab]) {
       await each.call('Page.bringToFront');
-      await each.shows('Enter the SecretID');
+      await each.shows('Log in to quorate');
       for (const text of [ROOT, 'a-phone']) await each.lacks(text);
     }
   },

@@ -11,7 +11,7 @@ const read = async (one, key) =>
   atob((await one.api('GET', `kv/${encodeURIComponent(key)}`))[0].Value);
 const lastId = async one => (await one.api('GET', 'quorate/journal?limit=1')).Entries[0].ID;
 const hasRows = (tab, wanted) => until(async () =>
-  assert.equal(await tab.value('document.querySelectorAll("main li").length'), wanted));
+  assert.equal(await tab.value('document.querySelectorAll("main .past").length'), wanted));
 const previewLast = async (tab, one) => {
   await tab.open(one, 'journal');
   await tab.click(`Undo change ${await lastId(one)}`);
@@ -33,7 +33,8 @@ await scenario(() => server(10, ACLS), {
     await tab.click('Changes of this key');
     await tab.shows(KEY, `changed by ann ${MARKUP}`);
     await hasRows(tab, 2);
-    await tab.click('this token');
+    assert.doesNotMatch(await tab.value('document.body.innerText'), /[0-9a-f]{8}-[0-9a-f]{4}-/);
+    await tab.click(`ann ${MARKUP}`);
     await hasRows(tab, 3);
     await tab.fill({ Who: ' ', 'Key prefix': 'shop/' });
     await tab.value('document.getElementById("field-since").value = "1h"');
@@ -93,6 +94,7 @@ await scenario(() => server(10, ACLS), {
       await one.api('PUT', 'txn',
         Array.from({ length: 60 }, (_, n) => ({ KV: { Verb: 'set', Key: `open/${batch}${n}` } })));
     }
+    await tab.open(one, 'history');
     await tab.logIn((await one.token('reader', 'key_prefix "open/" { policy = "read" }')).SecretID);
     await hasRows(tab, 100);
     await tab.click('Older entries');

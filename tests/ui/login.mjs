@@ -82,7 +82,7 @@ await scenario(setup, {
         ? new Response('', { status: 429 }) : real(path, how);
     }` });
     await tab.open(two, '');
-    await tab.shows('Log in with your account');
+    await tab.shows('Log in to quorate', BUTTON);
     await tab.inspect('single-sign-on');
     await tab.open(two, 'keys/motto');
     await tab.click(BUTTON);

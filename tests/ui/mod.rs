@@ -376,7 +376,7 @@ fn the_page_shows_what_was_down_and_why() {
     let at: Vec<_> = at.as_array().unwrap().iter().map(|x| x.as_i64().unwrap()).collect();
     assert!(at.len() > 1 && at.is_sorted_by(|a, b| a < b), "{at:?}");
     open(&mut browser, &one, "timeline/15m");
-    browser.shows(&["Timeline", "not in DNS for", "Click a moment"]);
+    browser.shows(&["Health in the last 15 minutes", "not in DNS for", "Click a moment"]);
     // Click near the right end of the timeline, which is the latest moment.
     let click = "(() => { const band = document.querySelector('[data-service=web] svg'); \
                  const box = band.getBoundingClientRect(); \
@@ -494,7 +494,7 @@ fn a_token_for_nodes_and_services_is_enough_for_the_page() {
     let acl = format!("-hcl=acl {{ enabled = true, default_policy = \"deny\", {acl} }}");
     let one = lab.agent("one", "127.0.0.10").server().arg("-ui").arg(acl).start();
     open(&mut browser, &one, "");
-    browser.shows(&["Enter an ACL token that may read nodes and services."]);
+    browser.shows(&["Log in to quorate", "This cluster is protected by ACLs."]);
     let rules = r#"node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }"#;
     let create = |path: &str, body: &Value| {
         let path = format!("{path}?token={SECRET}");
@@ -546,7 +546,7 @@ fn without_its_route_the_page_counts_a_thousand_nodes_itself() {
         ("nodes", "1,000 nodes"),
         ("nodes/node-999", "service-9 (id-9)"),
         ("checks", "11,000 health checks"),
-        ("events", "Changes and events"),
+        ("history", "Health in the last hour"),
         ("search/id", "Instances (10,000)"),
     ];
     for (view, text) in views {

@@ -14,7 +14,8 @@ const setup = async () => {
     const Node = `host-${n}`;
     const Status = n % 8 === 7 ? 'critical' : 'passing';
     const Meta = { rack: `r${n % 2}` };
-    const web = { ID: 'web', Service: 'web', Port: 80, Tags: ['Blue'] };
+    const web = { ID: 'web', Service: 'web', Port: 80, Tags: ['Blue'],
+      Weights: { Passing: n + 1, Warning: 1 } };
     const check = { CheckID: 'http', Name: 'HTTP', ServiceID: 'web', Output: `Größe ${n}` };
     return [
       { Node: { Verb: 'set', Node: { Node, Address: `10.0.0.${n + 1}`, Meta } } },
@@ -48,7 +49,7 @@ await scenario(setup, {
     assert.deepEqual((await rows(tab, 'services')).slice(0, 5),
       ['web', 'consul', 'job-0', 'job-1', 'job-2']);
     await tab.open(one, 'services/web');
-    await tab.shows('120 instances', '15 critical 105 passing');
+    await tab.shows('120 instances', '15 critical 105 passing', 'weight 8 (1 if warning)');
     assert.deepEqual((await rows(tab, 'service web')).slice(0, 2), ['host-7 web', 'host-15 web']);
     await tab.inspect('service');
     await tab.click('Show 70 more');

@@ -11,7 +11,7 @@ const TEAM = `${READ} service "db" { policy = "read" intentions = "write" }
 
 const menu = (tab, wanted) => until(async () => assert.deepEqual(await tab.value(
   `[...document.querySelectorAll('#menu a:not([hidden])')].map(a => a.textContent)
-    .filter(name => ['Nodes', 'Intentions', 'KV', 'ACLs'].includes(name))`), wanted));
+    .filter(name => ['Nodes', 'Intentions', 'KV', 'Hosts', 'ACLs'].includes(name))`), wanted));
 const label = ({ Description, Name, AccessorID, ID }) =>
   `“${Description ?? Name}” (${(AccessorID ?? ID).slice(0, 8)})`;
 
@@ -111,7 +111,7 @@ await scenario(setup, {
     await tab.shows('session:read');
     await menu(tab, ['Nodes', 'Intentions']);
     await tab.logIn((await two.token('keys', 'key_prefix "app/" { policy = "read" }')).SecretID);
-    await tab.shows('may not read nodes or services', 'It has access to: KV, Journal.');
+    await tab.shows('may not read nodes or services', 'It has access to: KV, History.');
     await menu(tab, ['KV']);
     await tab.inspect('no-access');
   },

@@ -61,7 +61,7 @@ fn of_a_small_cluster() {
         let service = json!({"Name": service, "Port": port, "Tags": tags, "Check": check});
         send(&agents[node], "/v1/agent/service/register", &service);
     }
-    browser.size(1200, 700);
+    browser.size(1200, 780);
     browser.open(&format!("http://{}/ui/", agents[0].http()));
     browser.shows(&["7 alive", "leader", "7 healthy"]);
     // Spread some incidents over time, so that the timeline in the picture is not empty. That is

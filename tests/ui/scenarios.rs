@@ -81,3 +81,17 @@ fn the_journal_says_who_has_changed_what_and_undoes_it() {
     let Some(_lab) = lab!() else { return };
     run("journal.mjs");
 }
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn the_history_has_health_events_and_writes_in_one_list() {
+    let Some(_lab) = lab!() else { return };
+    run("history.mjs");
+}
+
+#[test]
+#[ignore = "needs Chromium and Node.js"]
+fn hosts_show_their_lists_an_adoption_and_a_rekeying() {
+    let Some(_lab) = lab!() else { return };
+    run("hosts.mjs");
+}

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { execFile, spawn } from 'node:child_process';
 import { once } from 'node:events';
-import { existsSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
+import { existsSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
@@ -15,7 +15,8 @@ export const ACLS = '-hcl=acl { enabled = true, default_policy = "deny", ' +
   `tokens { initial_management = "${ROOT}" } }`;
 const TIMEOUT_MS = 60_000;
 const SIZES = { desktop: [1280, 900, 'light'], phone: [375, 812, 'dark'] };
-const MEDIA_TYPES = { html: 'text/html', css: 'text/css', js: 'text/javascript' };
+const MEDIA_TYPES = { html: 'text/html', css: 'text/css', js: 'text/javascript',
+  svg: 'image/svg+xml' };
 const BROWSERS = ['chromium', 'chromium-browser', 'google-chrome', 'chrome'];
 const FLAGS = ['--headless', '--disable-gpu', '--no-first-run', '--remote-debugging-pipe',
   '--disable-background-networking', '--disable-component-update', '--disable-sync',
@@ -26,6 +27,15 @@ const FLAGS = ['--headless', '--disable-gpu', '--no-first-run', '--remote-debugg
 const HEADER_ROWS = `[...document.querySelectorAll('header :is(a, button, input, select, span, p)')]
   .filter(e => e.checkVisibility()).map(e => e.getBoundingClientRect()).filter(box => box.height)
   .filter((box, i, all) => all.slice(0, i).every(other => other.bottom <= box.top)).length`;
+
+// Figures and times whose text is on more than one line.
+const WRAPPED = `[...document.querySelectorAll('time, .figure, .tally > span, .number strong')]
+  .filter(e => {
+    const range = new Range();
+    range.selectNodeContents(e);
+    const boxes = [...range.getClientRects()];
+    return boxes.some(box => box.top >= boxes[0].bottom);
+  }).map(e => e.textContent)`;
 
 export const directory = mkdtempSync(join(tmpdir(), 'quorate-ui-'));
 export const stops = [];
@@ -73,16 +83,31 @@ const start = async (n, flags, secret) => {
 
 export const agent = (n, ...flags) => start(n, ['-ui', ...identity(n), ...flags], ROOT);
 
-// Sets a host up with `quorate init` or `join`, and starts its agent. `run` is its root's CLI.
-export const host = async (n, command, secret) => {
+// What root has on the host N: `run` is its CLI, and `read` reads a secret from its settings.
+const rootOf = n => {
   const etc = join(directory, `etc-${n}`);
   const env = { ...process.env, QUORATE_CONFIG_DIR: etc, QUORATE_HTTP_ADDR: `127.0.0.${n}:8500` };
   const run = async (...words) =>
     (await promisify(execFile)(binary(), words, { env })).stdout.trim();
-  await run(...command, '-start=false', ...identity(n));
   const read = name => readFileSync(join(etc, 'cluster', name), 'utf8').trim();
+  return { etc, run, read };
+};
+
+// Sets a host up with `quorate init` or `join`, and starts its agent.
+export const host = async (n, command, secret) => {
+  const { etc, run, read } = rootOf(n);
+  await run(...command, '-start=false', ...identity(n));
   const started = await start(n, [`-config-dir=${etc}`], secret ?? read('management-token'));
-  return { ...started, run, hostToken: read('host-token') };
+  return { ...started, run, read, hostToken: read('host-token') };
+};
+
+// Starts an agent without any security, whose settings are in a file, so that it can be adopted.
+export const openHost = async (n, settings) => {
+  const { etc, run, read } = rootOf(n);
+  mkdirSync(etc);
+  writeFileSync(join(etc, 'agent.json'), JSON.stringify({ node_name: `node-${n}`, ui: true,
+    bind_addr: `127.0.0.${n}`, data_dir: join(directory, `data-${n}`), ...settings }));
+  return { ...await start(n, [`-config-dir=${etc}`], ''), run, read };
 };
 
 export const server = (n, ...flags) => agent(n, '-server', '-bootstrap-expect=1', ...flags);
@@ -204,6 +229,11 @@ class Tab {
     return until(async () => assert.deepEqual(await this.value(all), [removed, added]));
   }
 
+  // Waits until an expression has this value.
+  has(expression, wanted) {
+    return until(async () => assert.deepEqual(await this.value(expression), wanted));
+  }
+
   // Waits until the view has exactly these buttons and forms.
   offers(...wanted) {
     const all = `[...document.querySelectorAll('main :is(button, .button, summary)')]
@@ -255,25 +285,25 @@ class Tab {
     await until(async () => assert(!await this.value('window.isOld')));
   }
 
-  // Logs out first, if the page has no login field, and returns to the same view.
+  // Logs out first, if a valid token is logged in, and returns to the same view.
   async logIn(secret) {
-    const state = `[location.hash, ...['access', 'account'].map(id =>
-      document.getElementById(id).checkVisibility())]`;
-    const [hash, hasField] = await until(async () => {
-      const found = await this.value(state);
-      assert(found[1] || found[2], 'the header has no login');
-      return found;
-    });
-    if (!hasField) await this.#reloadsAfter('Log out');
+    const visible = `['access', 'enter', 'account']
+      .find(id => document.getElementById(id).checkVisibility())`;
+    const control = () => until(async () => await this.value(visible) ?? assert.fail('no login'));
+    const first = await control();
+    const hash = await this.value('location.hash');
+    if (first === 'account') await this.#reloadsAfter('Log out');
+    // Until the agent has answered, the page does not know whether the view needs a login.
+    await this.value(`location.replace(${JSON.stringify(`#/login${hash.slice(1)}`)})`);
     await this.fill({ 'ACL token': secret });
-    await this.value(`history.replaceState(null, '', ${JSON.stringify(hash)})`);
     await this.#reloadsAfter('Log in');
     await this.shows('Log out');
-    assert(!(await this.value(state))[1], 'the login field remains');
+    await until(async () => assert.doesNotMatch(await this.value('location.hash'), /^#\/login/));
+    assert.equal(await control(), 'account');
   }
 
-  // Checks at both sizes that the page fits the screen, that the header has at most two rows, and
-  // that no name became markup.
+  // Checks at both sizes that the page fits the screen, that the header has at most two rows, that
+  // no figure wraps, and that no name became markup.
   async inspect(name) {
     const before = this.size;
     for (const [size, [width]] of Object.entries(SIZES)) {
@@ -282,6 +312,7 @@ class Tab {
         await this.value('document.documentElement.scrollWidth') <= width, `${name} is too wide`));
       assert.equal(await this.value('document.querySelectorAll("img").length'), 0);
       assert(await this.value(HEADER_ROWS) <= 2, `the header of ${name} is too high on a ${size}`);
+      assert.deepEqual(await this.value(WRAPPED), [], `figures of ${name} wrap on a ${size}`);
       if (!process.env.QUORATE_SCREENSHOTS) continue;
       const { data } = await this.call('Page.captureScreenshot');
       writeFileSync(join(process.env.QUORATE_SCREENSHOTS, `${name}-${size}.png`), data, 'base64');

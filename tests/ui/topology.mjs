@@ -27,7 +27,12 @@ await scenario(() => server(10), {
     await tab.shows('8 connections, 1 denied', 'db down', 'cache degraded');
     assert.equal((await drawn(tab, 'g')).length, 8);
     assert.deepEqual(await drawn(tab, 'g:has(.cross)'), ['cron → db: denied']);
+    assert.deepEqual(await drawn(tab, 'a[title=cron] .badge'), ['denied']);
     await tab.inspect('topology');
+    await tab.open(one, 'services/db');
+    await tab.has(`[...document.querySelectorAll('[data-key="list sources db"] .dot')]
+      .map(dot => dot.title)`, ['denied', 'passing', 'critical', 'passing']);
+    await tab.open(one, 'topology');
   },
 
   async 'with 200 services, problems come first'(tab, one) {

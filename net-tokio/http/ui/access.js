@@ -4,6 +4,7 @@ import { h } from './dom.js';
 import { loading } from './forms.js';
 import { heading, link, list } from './parts.js';
 import { store } from './store.js';
+import { tokenName } from './words.js';
 
 // The token of those who have none.
 export const ANONYMOUS = '00000000-0000-0000-0000-000000000002';
@@ -12,13 +13,13 @@ const TABS = { tokens: 'Tokens', policies: 'Policies', roles: 'Roles', access: '
 
 export const aclHeading = current => [
   heading('Access control (ACLs)'),
-  h('nav', { class: 'spans tabs', 'aria-label': 'ACLs' }, Object.entries(TABS).map(([name, text]) =>
+  h('nav', { class: 'tabs', 'aria-label': 'ACLs' }, Object.entries(TABS).map(([name, text]) =>
     link(`#/${name}`, text, { 'aria-current': name === current && 'page' }))),
 ];
 
 const row = s => h('li', { 'data-key': s.AccessorID },
   h('div', { class: 'line' }, h('b', {}, s.Name), h('span', { class: 'end quiet' },
-    s.AccessorID === ANONYMOUS ? 'anonymous token' : s.Description || s.AccessorID)),
+    s.AccessorID === ANONYMOUS ? 'anonymous token' : tokenName(s))),
   h('pre', {}, s.Rules));
 
 export const access = (_, page) => ['ACLs', [

@@ -71,7 +71,7 @@ const MEANINGS = new Map([
     'Log in with another one, or log out.'],
   ['ACL support disabled', 'ACLs are disabled, so there are no tokens, policies or roles. ' +
     'To enable them, set acl { enabled = true } on the servers.'],
-  [NOTHING_TO_READ, 'Enter an ACL token that may read nodes and services.'],
+  [NOTHING_TO_READ, 'Log in with an ACL token that may read nodes and services.'],
 ]);
 
 // What to do about an error of the agent, if that is known.

@@ -8,10 +8,11 @@ import * as changes from './changes.js';
 import { paintCode } from './code.js';
 import { distances, ZONES } from './distances.js';
 import { h, update } from './dom.js';
+import { history as past, movedAddress } from './history.js';
+import { hosts } from './hosts.js';
 import { intentions } from './intentions.js';
-import { journal } from './journal.js';
 import * as keys from './keys.js';
-import { loginHint, showLogin, startLogin, whoText } from './login.js';
+import { canLogIn, showLogin, startLogin, whoText } from './login.js';
 import { copy, forgetMore, heading, link, showMore } from './parts.js';
 import { isAsking, maySome, watchPermissions } from './permissions.js';
 import { policies } from './policies.js';
@@ -53,13 +54,13 @@ const VIEWS = {
   keys: { show: keys.keys, query: keys.query, open: keys.open, actions: keys.actions,
     isVolatile: keys.isVolatile, formatOf: keys.formatOf, isStandalone: true,
     isOffered: () => maySome('key', 'read') },
-  events: { show: views.events, open: changes.open(() => 'limit=500') },
   distances: { show: distances, query: () => '/v1/coordinate/nodes',
     catalog: () => ({ meta: ZONES.join() }) },
-  timeline: { show: time.timeline, open: time.open },
+  history: past,
+  login: { isStandalone: true },
   access: { show: rules, once: () => '/v1/acl/suggestions', isStandalone: true, menu: 'tokens' },
   search: { show: views.search, once: searchQuery, catalog: views.wants.search },
-  intentions, journal, policies, roles, tokens, topology,
+  hosts, intentions, policies, roles, tokens, topology,
 };
 
 // The view that is shown: its name, what it shows, and the answer to its own query.
@@ -75,14 +76,25 @@ const decode = text => {
 
 const readAddress = () => {
   const [, name = '', rest = ''] = /^#\/([^/]*)\/?(.*)$/s.exec(location.hash) ?? [];
-  const known = Object.hasOwn(VIEWS, name) ? name : '';
-  return { name: known, rest: rest.split('/').map(decode).join('/') };
+  const decoded = rest.split('/').map(decode).join('/');
+  const moved = movedAddress(name, decoded);
+  if (moved) {
+    history.replaceState(null, '', moved);
+    return readAddress();
+  }
+  return { name: Object.hasOwn(VIEWS, name) ? name : '', rest: decoded };
 };
 
+const isOffered = name => VIEWS[VIEWS[name].menu ?? name].isOffered?.() !== false;
+
 // Whether the token allows nothing in this view. Text that is not saved stays visible.
-const needsLogin = () => access.isUnknown
-  ? !(page.isDirty || page.name === 'keys' && keys.hasDrafts())
-  : store.isHidden && !VIEWS[page.name].isStandalone;
+const needsLogin = () => {
+  if (access.isUnknown) return !(page.isDirty || page.name === 'keys' && keys.hasDrafts());
+  if (!store.isHidden) return false;
+  return !VIEWS[page.name].isStandalone || !access.token && !isOffered(page.name);
+};
+
+const showsLogin = () => canLogIn() && (page.name === 'login' || needsLogin());
 
 // Says that a view may be incomplete.
 const hiddenText = () => {
@@ -94,29 +106,27 @@ const hiddenText = () => {
 
 // The entries of the menu in which the token may see something.
 const offered = () => [...$('menu').children].filter(a => {
-  const { isOffered, isStandalone } = VIEWS[a.hash.split('/')[1]];
-  return isStandalone ? isOffered() !== false : !(access.token && store.isHidden);
+  const name = a.hash.split('/')[1];
+  if (access.isUnknown) return false;
+  return VIEWS[name].isStandalone ? isOffered(name) : !store.isHidden;
 });
 
 const noAccess = () => {
   const others = offered().map((a, i) => [i > 0 && ', ', link(a.hash, a.textContent)]);
-  return ['No access', [heading('No access'),
+  return ['No access', h('section', { class: 'card empty' }, heading('No access'),
     h('p', {}, 'Your ACL token may not read nodes or services. To use another one, log out.'),
-    others.length > 0 && h('p', {}, 'It has access to: ', others, '.')]];
+    others.length > 0 && h('p', {}, 'It has access to: ', others, '.'))];
 };
 
 const viewContent = () => {
-  if (needsLogin() && access.token && !access.isUnknown) return noAccess();
-  if (needsLogin()) {
-    return ['Log in', [heading('Log in'), h('p', {}, loginHint())]];
-  }
+  if (needsLogin()) return noAccess();
   const [title, parts] = VIEWS[page.name].show(page.rest, page);
   return [title, [parts, h('p', { id: 'hidden', class: 'quiet' }, hiddenText())]];
 };
 
 const stateText = () => {
+  if (needsLogin()) return '';
   if (access.isUnknown) return store.problem;
-  if (needsLogin()) return access.token ? '' : store.problem;
   if (store.problem && !store.isHidden) return `${store.problem} Trying again …`;
   if (store.isLoaded && store.isAlone) {
     const keys = store.hasServers && !store.leader ? ', and the KV store is read-only' : '';
@@ -132,12 +142,26 @@ const stateText = () => {
 const draw = () => {
   const state = stateText();
   if ($('state').textContent !== state) $('state').textContent = state;
-  showLogin();
+  showLogin({ isShown: showsLogin(), isRequired: store.isHidden });
   if (store.self) showPlace(store.self);
   $('footer').textContent = [$('where').textContent, whoText()].filter(Boolean).join(' · ');
   $('find').hidden = access.isUnknown || store.isHidden;
   const entries = offered();
   for (const a of $('menu').children) a.hidden = !entries.includes(a);
+  const hasAnswer = store.isLoaded || store.problem !== '';
+  const wasHidden = $('menu').hidden;
+  $('menu').hidden = !hasAnswer || entries.length === 0;
+  if (wasHidden) markMenu();
+  if (showsLogin()) {
+    document.title = 'Log in – quorate';
+    update(content, h('main', {}, h('div')));
+    return;
+  }
+  if (page.name === 'login') {
+    // Only an answer tells whether ACLs are on, and whether the token is valid.
+    if (hasAnswer) location.replace(`#${location.hash.slice('#/login'.length) || '/'}`);
+    return;
+  }
   if (!store.isLoaded && !VIEWS[page.name].isStandalone && !needsLogin()) {
     update(content, h('main', {}, h('p', { class: 'quiet' }, 'Loading …')));
     return;
@@ -310,6 +334,7 @@ const followAddress = () => {
   if (isLink) scrollTo(0, 0);
   else page.top = positions.get(location.hash);
   isLink = false;
+  content.querySelector('[data-focus]')?.focus();
 };
 
 const say = (text, isBad) => {
@@ -360,7 +385,7 @@ document.addEventListener('click', event => {
   const target = event.target.closest('a, button');
   if (target?.id === 'skip') {
     event.preventDefault();
-    content.focus();
+    document.querySelector('main:not([hidden])').focus();
   } else if (target?.matches('a[href^="#"]')) {
     isLink = true;
     positions.set(location.hash, scrollY);
@@ -373,7 +398,7 @@ document.addEventListener('click', event => {
   } else if (target?.matches('button[data-do]')) {
     act(target);
   }
-  const moment = time.addressAt(event);
+  const moment = time.addressAt(event, page.name === 'history' ? page.rest : '');
   if (moment) location.hash = moment;
 });
 

@@ -48,14 +48,21 @@ const text = c => {
     : c.Kind === 'event' ? h('b', {}, gist(c.Text)) : c.Text;
 };
 
+const mark = c => dot(c.Kind === 'event' ? 'event' : COLORS[c.Status] ?? 'passing');
+const payload = c => c.Kind === 'event' && c.Output.includes('\n') && h('pre', {}, c.Output);
+
+// A change without its time.
+export const described = c =>
+  [h('div', { class: 'line' }, mark(c), h('span', {}, text(c))), payload(c)];
+
 const row = c => {
   const at = Date.parse(c.Time);
   return h('li', { 'data-key': `${c.Time} ${c.Text}` },
     h('div', { class: 'line change' },
-      dot(c.Kind === 'event' ? 'event' : COLORS[c.Status] ?? 'passing'), h('span', {}, text(c)),
+      mark(c), h('span', {}, text(c)),
       h('span', { class: 'end quiet' }, h('span', { class: 'clock' }, `${clock(at)}, `),
         since(at), ' ago')),
-    c.Kind === 'event' && c.Output.includes('\n') && h('pre', {}, c.Output));
+    payload(c));
 };
 
 export const changes = id => loaded.all

@@ -15,13 +15,13 @@ const when = second => {
   return days < 2 ? 'in the last two days' : `${days} days ago`;
 };
 
-// One end of a connection, with its health. Its name is in lower case.
-const end = name => {
+// One end of a connection, with its health, unless it is denied. Its name is in lower case.
+const end = (name, isDenied) => {
   const isHost = HOST.test(name);
   const plain = name.replace(HOST, '');
   const known = named(name);
   const shown = known?.name ?? plain;
-  return [dot(known?.status ?? 'gone'), isHost && h('span', {}, 'programs on'),
+  return [dot(isDenied ? 'denied' : known?.status ?? 'gone'), isHost && h('span', {}, 'programs on'),
     link((isHost ? linkTo.node : linkTo.service)(shown), shown)];
 };
 
@@ -35,7 +35,7 @@ const state = p => {
 };
 
 const row = p => h('li', { 'data-key': p.Name },
-  h('div', { class: 'line' }, end(p.Name), state(p)),
+  h('div', { class: 'line' }, end(p.Name, !p.IsAllowed), state(p)),
   !p.IsAllowed && p.Reason && h('p', { class: 'notes quiet' }, `Because of ${p.Reason}`));
 
 // Those that are refused come first.

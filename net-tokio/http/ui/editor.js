@@ -59,8 +59,8 @@ export const editor = (kind, page, now, { fields, mayWrite, obstacle }) => {
   const view = (...content) => {
     const record = page.edit?.base ?? now;
     const title = `Edit the ${kind.name} ${record ? kind.nameOf(record) : ''}`.trim();
-    return [title, [link(back, 'Back', { 'data-key': 'back' }), heading(title), result(page),
-      content]];
+    return [title, [link(back, 'Back', { class: 'back', 'data-key': 'back' }), heading(title),
+      result(page), content]];
   };
   if (!page.isDirty) {
     if (page.data === undefined) return view(loading(page));

@@ -103,7 +103,7 @@ export const result = page => h('p', { id: 'result', role: 'status', 'data-key':
 
 /** @param {Page<unknown>} page */
 export const loading = page =>
-  h('p', { class: page.error ? 'critical' : 'quiet' }, page.error ?? 'Loading …');
+  h('p', { class: page.error ? 'notice' : 'quiet' }, page.error ?? 'Loading …');
 
 /**
  * A list with a filter field. What belongs to enrolled hosts is in a closed section below it.

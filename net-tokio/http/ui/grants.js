@@ -3,7 +3,8 @@
 
 import { h } from './dom.js';
 import { choices, columns, field, namesIn } from './forms.js';
-import { link, linkTo, list } from './parts.js';
+import { link, linkTo, list, shortId } from './parts.js';
+import { tokenName } from './words.js';
 
 /** @import { Get } from './forms.js' */
 /** @import { Token } from './tokens.js' */
@@ -126,9 +127,9 @@ export const grantsIn = (form, old) => ({
 export const usedBy = (what, tokens, roles = []) => {
   /** @param {[kind: string, id: string, name: Element]} user */
   const row = ([kind, id, name]) => h('li', { 'data-key': id, class: 'line' },
-    h('span', { class: 'tag' }, kind), name, h('code', {}, id));
+    h('span', { class: 'tag' }, kind), name, shortId(id));
   const users = [...roles.map(r => ['role', r.ID, link(linkTo.role(r.ID), r.Name)]),
-    ...tokens.map(t => ['token', t.AccessorID, h('b', {}, t.Description)])];
+    ...tokens.map(t => ['token', t.AccessorID, h('b', {}, tokenName(t))])];
   return [h('h2', {}, 'Used by'),
     list('users', users, row, `Nothing in this datacenter has this ${what}.`)];
 };

@@ -1,15 +1,15 @@
 // @ts-check
-// The journal: who has changed what, the difference that a change has made, and undoing it.
-// The address has the filters of `/v1/quorate/journal`. With `id` it shows one write, and with
-// `undo` what undoing that write would do.
+// The journal's part of the history: who has changed what, the difference that a change has made,
+// and undoing it. The address has the filters of `/v1/quorate/journal`. With `id` it shows one
+// write, and with `undo` what undoing that write would do.
 
 import { difference, visibly } from './difference.js';
 import { h } from './dom.js';
-import { entry, field, loading, remark, result, textIn, write } from './forms.js';
+import { entry, loading, remark, result, write } from './forms.js';
 import { bytesOf, dump, textOf } from './keys.js';
 import { dot, heading, link, linkTo, none, since } from './parts.js';
 import { may, maySome } from './permissions.js';
-import { clock, count } from './words.js';
+import { clock, count, tokenName } from './words.js';
 
 /** @import { Get, Outcome, Page, View } from './forms.js' */
 /**
@@ -30,10 +30,9 @@ const PATH = '/v1/quorate/journal';
 const FILTERS = ['since', 'kind', 'key', 'prefix', 'service', 'node', 'author', 'id', 'before'];
 const ROWS = 100;
 const ROWS_WITH_VALUES = 20;
-const SPANS = { '': 'Any time', '1h': 'The last hour', '24h': 'The last day',
-  '168h': 'The last week' };
+const UUID = /^[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$/;
 /** @type {Record<string, string>} */
-const KINDS = { '': 'Everything', kv: 'KV keys', intention: 'Intentions', token: 'Tokens',
+export const KINDS = { kv: 'KV keys', intention: 'Intentions', token: 'Tokens',
   policy: 'Policies', role: 'Roles', 'auth-method': 'Auth methods', 'binding-rule': 'Binding rules',
   config: 'Config entries', query: 'Prepared queries', login: 'Logins',
   external: 'External nodes', host: 'Hosts', invitation: 'Invitations', ca: 'CAs',
@@ -41,16 +40,14 @@ const KINDS = { '': 'Everything', kv: 'KV keys', intention: 'Intentions', token:
   session: 'Sessions', ttl: 'TTLs of keys', 'virtual-ip': 'Virtual IPs', server: 'Raft servers',
   snapshot: 'Saved snapshots', other: 'Other records' };
 /** @type {Record<string, string>} */
-const COLOURS = { created: 'passing', deleted: 'critical' };
-/** @type {Record<string, string>} */
 const OBSTACLES = { conflict: 'was changed again later', done: 'is already as before',
   locked: 'is skipped because of a lock', expired: 'is skipped, because its TTL has run out' };
 
 /** @type {(rest: string) => Filters} */
-const filtersIn = rest => Object.fromEntries(new URLSearchParams(rest));
+export const filtersIn = rest => Object.fromEntries(new URLSearchParams(rest));
 
 /** @type {(filters: Filters, names: string[]) => URLSearchParams} */
-const only = (filters, names) =>
+export const only = (filters, names) =>
   new URLSearchParams(names.filter(name => filters[name]).map(name => [name, filters[name]]));
 
 /** @type {(filters: Filters, mode?: 'dry-run' | 'force') => Promise<Plan>} */
@@ -61,13 +58,18 @@ const sendUndo = (filters, mode) => {
 };
 
 /** @type {(get: Get, rest: string, known?: Data) => Promise<Data>} */
-const poll = async (get, rest, known) => {
+export const poll = async (get, rest, known) => {
   const filters = filtersIn(rest);
+  if (filters.kind === 'catalog') return { Entries: [], More: false };
   // A write does not change, and a preview must not change just before the reader's click.
   if (filters.id && known) return known;
   if (filters.undo) return { Entries: [], More: false, plan: await sendUndo(filters, 'dry-run') };
   const size = filters.id ? `values&limit=${ROWS_WITH_VALUES}` : `limit=${ROWS}`;
-  return (await get(`${PATH}?${size}&${only(filters, FILTERS)}`)).data;
+  const query = only(filters, FILTERS);
+  if (filters.kind === 'journal') query.delete('kind');
+  // A cursor is more exact than a second.
+  if (filters.until && !filters.before) query.set('until', filters.until);
+  return (await get(`${PATH}?${size}&${query}`)).data;
 };
 
 /** @type {(before: Version, after: Version) => unknown} */
@@ -95,59 +97,66 @@ const mayUndo = ({ Undoable, Kind, Name }) => {
   return Kind === 'config' || may('acl', 'write');
 };
 
-/** The links to the other changes of the same author or key. @param {Entry} e */
-const related = ({ Kind, Action, Name, Author }) => {
-  /** @type {(filters: Filters, text: string) => Element} */
-  const tag = (filters, text) => link(linkTo.journal(filters), visibly(text), { class: 'tag' });
-  return [
-    Kind === 'kv' && Action !== 'bulk' && tag({ key: Name }, 'this key'),
-    Author.Name && tag({ author: Author.Name }, Author.Name),
-    Author.AccessorID && tag({ author: Author.AccessorID }, 'this token'),
-  ].filter(Boolean);
+/**
+ * Puts an element in the place of the last `part` of a text, if it has one.
+ * @type {(text: string, part: string, element: unknown) => [string, unknown[]]} What is before
+ *   it, and the rest.
+ */
+const replaceLast = (text, part, element) => {
+  const at = text.lastIndexOf(part);
+  if (at < 0) return [text, []];
+  return [text.slice(0, at), [element, visibly(text.slice(at + part.length))]];
 };
 
-/** @type {(filters: Filters) => (e: Entry) => Element} */
-const row = ({ id, key, prefix }) => e => {
-  const at = Date.parse(e.Time);
+/** A key leads to its other changes. An object without a name has a UUID. @param {Entry} e */
+const object = ({ Kind, Name }) => Kind === 'kv'
+  ? link(linkTo.history({ key: Name }), visibly(Name), { class: 'name' })
+  : h('b', {}, UUID.test(Name) ? Name.slice(0, 8) : visibly(Name));
+
+/**
+ * The entry's sentence, in which a link to the author's other changes replaces the token's ID.
+ * @param {Entry} e
+ */
+export const described = e => {
+  const { AccessorID = '', Name, Description } = e.Author;
+  const label = Name || Description;
+  const signature = label ? ` by ${label} (token ${AccessorID})` : ` by token ${AccessorID}`;
+  const author = link(linkTo.history({ author: Name || AccessorID }),
+    visibly(tokenName({ AccessorID, Name, Description })), { title: `AccessorID ${AccessorID}` });
+  const [event, by] = AccessorID ? replaceLast(e.Text, signature, [' by ', author]) : [e.Text, []];
+  const [noun, rest] = e.Name && e.Action !== 'bulk'
+    ? replaceLast(event, ` ${e.Name} was `, [' ', object(e), ' was ']) : [event, []];
+  return h('div', { class: 'line' }, dot('write', e.Action),
+    h('span', {}, visibly(noun), rest, by));
+};
+
+/** @type {(filters: Filters, e: Entry) => unknown[]} */
+export const buttons = ({ id, key, prefix }, e) => {
   /** @type {(verb: string, more: Filters) => Element} */
-  const button = (verb, more) => link(linkTo.journal({ id: e.ID, key, prefix, ...more }), verb,
+  const button = (verb, more) => link(linkTo.history({ id: e.ID, key, prefix, ...more }), verb,
     { class: 'button', 'aria-label': `${verb} change ${e.ID}` });
   const isOneKey = e.Kind === 'kv' && e.Action !== 'bulk';
-  return entry(e.Cursor,
-    [!id && button('Show', isOneKey ? { key: e.Name, prefix: '' } : {}),
-      mayUndo(e) && button('Undo', { undo: 'preview' })],
-    h('div', { class: 'line' },
-      dot(COLOURS[e.Action] ?? 'warning', e.Action), h('span', {}, visibly(e.Text))),
-    h('div', { class: 'line notes' },
-      h('span', { class: 'quiet' }, `${clock(at)}, `, since(at), ' ago'), related(e)),
-    Boolean(id) && (e.Before || e.After) && versions(e.Before, e.After));
+  return [mayUndo(e) && button('Undo', { undo: 'preview' }),
+    !id && button('Show', isOneKey ? { key: e.Name, prefix: '' } : {})];
 };
 
-/** @type {(name: string, label: string, options: Filters, chosen?: string) => Element} */
-const select = (name, label, options, chosen = '') => h('div', {},
-  h('label', { for: `field-${name}` }, label),
-  h('select', { id: `field-${name}`, name }, Object.entries({ [chosen]: chosen, ...options })
-    .map(([value, text]) => h('option', { value, selected: value === chosen }, text))));
-
-/** @param {Filters} filters */
-const filterForm = filters =>
-  h('form', { class: 'card filters', role: 'search', 'data-do': 'filter', 'data-key': 'filters' },
-    select('since', 'When', SPANS, filters.since),
-    select('kind', 'What', KINDS, filters.kind),
-    filters.key ? field('key', 'Key', { value: filters.key })
-      : field('prefix', 'Key prefix', { value: filters.prefix }),
-    field('service', 'Service', { value: filters.service }),
-    filters.node && field('node', 'Node', { value: filters.node }),
-    field('author', 'Who', { value: filters.author, placeholder: 'Name or AccessorID' }),
-    h('button', {}, 'Filter'));
+/** The entries of a write share their time and their author. @param {Entry} e */
+const circumstances = ({ Time, Author: { AccessorID, AuthMethod } }) => {
+  const at = Date.parse(Time);
+  return h('p', { class: 'quiet' }, `${clock(at)}, `, since(at), ' ago',
+    AccessorID && [', with the token ', link(linkTo.history({ author: AccessorID }), AccessorID)],
+    AuthMethod && ` from the auth method ${AuthMethod}`);
+};
 
 /** @type {(filters: Filters, data: Data) => unknown[]} */
 const entries = (filters, { Entries, More, Older }) => [
-  Entries.length === 0 && h('p', { class: 'quiet' }, More ? 'Only older entries can match.'
-    : none('changes', 'The journal has no such change.')),
-  Entries.length > 0 &&
-    h('ul', { class: 'list', 'data-key': 'entries' }, Entries.toReversed().map(row(filters))),
-  More && h('p', {}, link(linkTo.journal({ ...filters, before: Older }), 'Older entries')),
+  Entries.length === 0
+    ? h('p', { class: 'quiet' }, More ? 'Only older entries can match.'
+      : none('changes', 'The journal has no such change.'))
+    : [circumstances(Entries[0]), h('ul', { class: 'list', 'data-key': 'entries' },
+      Entries.toReversed().map(e => entry(e.Cursor, buttons(filters, e), described(e),
+        (e.Before || e.After) && versions(e.Before, e.After))))],
+  More && h('p', {}, link(linkTo.history({ ...filters, before: Older }), 'Older entries')),
 ];
 
 /** @param {Step} step */
@@ -189,28 +198,22 @@ const preview = ({ Total, Conflicts, Steps, Warnings }, { isSaving }) => {
   ];
 };
 
-/** @type {(rest: string, page: Page<Data>) => View} */
-const show = (rest, page) => {
-  const filters = filtersIn(rest);
-  const { id, undo } = filters;
-  const title = id ? `${undo ? 'Undo change' : 'Change'} ${Number(id)}` : 'Journal';
+/** One write, or the preview of its undo. @type {(filters: Filters, page: Page<Data>) => View} */
+export const showWrite = (filters, page) => {
+  const title = `${filters.undo ? 'Undo change' : 'Change'} ${Number(filters.id)}`;
   const content = () => {
     if (!page.data) return loading(page);
     return page.data.plan ? preview(page.data.plan, page) : entries(filters, page.data);
   };
-  return [title, [id && link('#/journal', 'Journal'), heading(title), result(page),
-    !id && filterForm(filters), content()]];
+  return [title,
+    [link('#/history', 'History', { class: 'back' }), heading(title), result(page), content()]];
 };
-
-/** @type {(form: HTMLFormElement) => Outcome} */
-const filter = form =>
-  ({ go: linkTo.journal(Object.fromEntries(FILTERS.map(name => [name, textIn(form, name)]))) });
 
 /** A plan without what changes by itself, as text. @param {Plan} [plan] */
 const essence = plan => JSON.stringify(plan, (name, value) => name === 'TTLMillis' ? 0 : value);
 
 /** @type {(button: HTMLElement, page: Page<Data> & {rest: string}) => Promise<Outcome>} */
-const undo = async (_, page) => {
+export const undo = async (_, page) => {
   const filters = filtersIn(page.rest);
   const { data } = page;
   if (!data) return {};
@@ -221,12 +224,10 @@ const undo = async (_, page) => {
     throw new Error('something has changed meanwhile. Look at the new differences.');
   }
   const { Undone } = await sendUndo(filters, plan.Conflicts > 0 ? 'force' : undefined);
-  return { go: linkTo.journal({ key: filters.key, prefix: filters.prefix }),
+  return { go: linkTo.history({ key: filters.key, prefix: filters.prefix }),
     say: `Undid the change of ${count(Undone, 'object')}.` };
 };
 
-const isOffered = () =>
+export const mayRead = () =>
   [maySome('key', 'read'), maySome('intention', 'read'), may('acl', 'read')]
     .some(answer => answer !== false);
-
-export const journal = { show, poll, isOffered, isStandalone: true, actions: { filter, undo } };

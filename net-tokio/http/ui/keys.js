@@ -23,10 +23,10 @@ export const open = (_, renderSoon) => {
 };
 const holderOf = id => {
   if (!holders.has(id)) {
-    holders.set(id, `session ${id}`);
+    holders.set(id, `session ${id.slice(0, 8)}`);
     send(`/v1/session/info/${id}`).then(({ data: [session] }) => {
       if (!session) return;
-      const name = session.Name ? `“${session.Name}”` : `session ${id}`;
+      const name = session.Name ? `“${session.Name}”` : `session ${id.slice(0, 8)}`;
       holders.set(id, `${name} on ${session.Node}`);
       redraw();
     }, () => {});

@@ -5,6 +5,7 @@
 import { access, describe, Refused, send, UNKNOWN_TOKEN } from './api.js';
 import { h } from './dom.js';
 import { beginLogin, endLogin, loadMethods, loginFailure, takeLoginFailure } from './sso.js';
+import { tokenName } from './words.js';
 
 const METHODS_RETRY_MS = 5000;
 
@@ -18,7 +19,6 @@ const input = /** @type {HTMLInputElement} */ (element('token'));
  */
 export let ownToken;
 let isLeaving = false;
-let redraw = () => {};
 let hasAskedForMethods = false;
 
 /** @param {boolean} keepsView An address can contain a name that only the old token may read. */
@@ -48,7 +48,7 @@ const refusal = async token => {
 
 /** Who is logged in. Empty: nobody. */
 export const whoText = () => !access.token ? '' : access.isUnknown ? 'Invalid token'
-  : ownToken?.Name || ownToken?.Description || ownToken?.AccessorID.slice(0, 8) || 'Logged in';
+  : ownToken ? tokenName(ownToken) : 'Logged in';
 
 /** Adds a button for each OIDC provider. Only the leader knows them, so this may take retries. */
 const offerProviders = async () => {
@@ -58,23 +58,36 @@ const offerProviders = async () => {
       h('button', { type: 'button', class: 'main', value: Name },
         `Log in with ${DisplayName || Name}`));
     element('providers').replaceChildren(...buttons);
-    redraw();
   } catch (error) {
     const isFinal = error instanceof Refused && error.status < 500;
     if (!isFinal) setTimeout(offerProviders, METHODS_RETRY_MS);
   }
 };
 
-/** What the page says to somebody who has to log in. */
-export const loginHint = () => element('providers').hasChildNodes()
-  ? 'Log in with your account, or enter the SecretID of an ACL token above.'
-  : 'Enter the SecretID of an ACL token above.';
+/** Whether ACLs are on, and no valid token is logged in. */
+export const canLogIn = () => access.token ? access.isUnknown : access.isOn;
 
-/** Updates the header. It has the login field only while no valid token is logged in. */
-export const showLogin = () => {
-  const needsLogin = access.token ? access.isUnknown : access.isOn;
-  element('access').hidden = element('providers').hidden = !needsLogin;
-  if (needsLogin && !hasAskedForMethods) offerProviders();
+/** Why the login page is shown. @param {boolean} isRequired */
+const reason = isRequired => {
+  if (access.isUnknown) return 'Your ACL token has expired or been deleted.';
+  return isRequired ? 'This cluster is protected by ACLs.'
+    : 'Without a login, you have only the permissions of the anonymous token.';
+};
+
+/**
+ * Updates the header, and shows the login page in the place of the view, or hides it.
+ * @param {{isShown: boolean, isRequired: boolean}} page `isRequired`: the view needs a login.
+ */
+export const showLogin = ({ isShown, isRequired }) => {
+  const isAppearing = isShown && element('login').hidden;
+  element('login').hidden = !isShown;
+  element('content').hidden = isShown;
+  element('reason').textContent = reason(isRequired);
+  if (isAppearing) input.focus();
+  if (isShown && !hasAskedForMethods) offerProviders();
+  element('enter').hidden = isShown || !canLogIn();
+  // The address of the login page ends with that of the view to which it leads back.
+  element('enter').setAttribute('href', `#/login${location.hash.slice(1)}`);
   element('account').hidden = !access.token;
   element('who').textContent = element('who').title = whoText();
 };
@@ -84,7 +97,6 @@ export const showLogin = () => {
  * @param {() => void} onChange
  */
 export const startLogin = (hasDrafts, onChange) => {
-  redraw = onChange;
   const mayLeave = () =>
     !hasDrafts() || confirm('Discard the text that you have not saved or copied?');
   element('access').addEventListener('submit', async event => {
@@ -92,13 +104,14 @@ export const startLogin = (hasDrafts, onChange) => {
     const token = input.value.trim();
     const why = await refusal(token);
     element('refusal').textContent = why;
+    if (why) input.select();
     if (why || !mayLeave()) return;
     input.value = '';
     localStorage.setItem('token', token);
     reload(true);
   });
   input.addEventListener('input', () => element('refusal').replaceChildren());
-  element('refusal').textContent = takeLoginFailure();
+  element(access.token ? 'notice' : 'refusal').textContent = takeLoginFailure();
   element('providers').addEventListener('click', async ({ target }) => {
     if (!(target instanceof HTMLButtonElement) || !mayLeave()) return;
     try {
@@ -124,7 +137,7 @@ export const startLogin = (hasDrafts, onChange) => {
     }
     access.token = token;
     ownToken = undefined;
-    element('refusal').textContent = 'Another tab has logged in. Save your text, then reload.';
+    element('notice').textContent = 'Another tab has logged in. Save your text, then reload.';
     onChange();
   };
   addEventListener('storage', followStorage);

@@ -20,15 +20,15 @@ export const linkTo = {
   role: id => `#/roles/${encode(id)}`,
   key: key => `#/keys/${key.split('/').map(encode).join('/')}`,
   // A view gets its part of the address decoded once.
-  journal: filters =>
-    `#/journal/${new URLSearchParams(Object.entries(filters).filter(([, v]) => v))}`
+  history: filters =>
+    `#/history/${new URLSearchParams(Object.entries(filters).filter(([, v]) => v))}`
     .replaceAll('%', '%25'),
 };
 
 export const link = (href, text, extra = {}) => h('a', { href, ...extra }, text);
 
 export const historyLink = (filters, text) =>
-  h('p', { 'data-key': 'history' }, link(linkTo.journal(filters), text));
+  h('p', { 'data-key': 'history' }, link(linkTo.history(filters), text));
 
 export const heading = (text, ...more) => h('h1', { tabindex: -1 }, text, ...more);
 
@@ -52,8 +52,9 @@ export const none = (what, withoutAcls) => {
 export const expiry = time => {
   const at = Date.parse(time);
   const seconds = (at - agentNow()) / 1000;
-  return seconds > 0 ? `Expires in ${duration(seconds)}, at ${date(at)}`
-    : `Due to expire since ${date(at)}`;
+  const moment = date(at).replace(' ', '\u00a0');
+  return seconds > 0 ? `Expires in ${duration(seconds)}, at ${moment}`
+    : `Due to expire since ${moment}`;
 };
 
 // A coloured dot with its meaning for those who do not see it.
@@ -63,6 +64,11 @@ export const dot = (status, title = status) => h('span', { class: `dot ${status}
 export const since = at => h('time', {
   datetime: new Date(at).toISOString(), title: date(at),
 }, `${age(at)}`);
+
+export const command = words => h('code', { class: 'command' }, `quorate ${words}`);
+
+// Shows only the beginning of an ID. A click selects all of it.
+export const shortId = id => h('code', { class: 'id', title: id }, id);
 
 export const tags = (list, limit = 8) => list.length > 0 && h('span', { class: 'tags' },
   list.slice(0, limit).map(t => h('span', { class: 'tag' }, t)),
@@ -77,7 +83,7 @@ export const wantedRows = (id, size) => Math.min(rowsOf(id, size), MAX_ROWS);
 // and their `total`. `row` makes an <li> with a `data-key`.
 export const list = (id, all, row, empty, size = PAGE) => {
   const { items, total } = Array.isArray(all) ? { items: all, total: all.length } : all;
-  if (total === 0) return h('p', { class: 'quiet' }, empty);
+  if (total === 0) return h('p', { class: 'quiet nothing' }, empty);
   const limit = rowsOf(id, size);
   const rest = total - Math.min(limit, items.length);
   const hasAll = items.length < total && items.length >= MAX_ROWS && limit >= items.length;
@@ -150,12 +156,17 @@ export const badge = status => {
 
 export const hasOwnProblem = i => i.checks.some(c => c.ServiceID && c.Status !== 'passing');
 
+// What an instance counts in SRV answers and in the mesh. Older agents do not tell.
+const weight = ({ weights }) => weights && h('span', { class: 'weight quiet figure',
+  title: 'The weight in SRV answers and load balancing' }, `weight ${weights.passing}`,
+weights.warning !== weights.passing && ` (${weights.warning} if warning)`);
+
 // An instance: where it is, whether DNS has it, and if not, why.
 export const instanceRow = (i, isOnNode) => h('li', { 'data-key': `${i.node} ${i.id}` },
   h('div', { class: 'line' }, dot(i.status),
     isOnNode ? link(linkTo.service(i.service), i.name) : h('b', {}, i.id),
     !isOnNode && h('span', {}, 'on ', link(linkTo.node(i.node), i.node)),
-    h('code', {}, i.address), tags(i.tags, isOnNode ? 8 : Infinity),
+    h('code', {}, i.address), tags(i.tags, isOnNode ? 8 : Infinity), !isOnNode && weight(i),
     h('span', { class: 'end' }, badge(i.status))),
   !isOnNode && i.meta.length > 0 && h('p', { class: 'notes quiet' }, i.meta.join(', ')),
   // The page of a node begins with its own problems.

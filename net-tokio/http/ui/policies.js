@@ -78,8 +78,8 @@ const showOne = page => {
   const title = one?.policy.Name ?? 'ACL policy';
   const missing = page.data ? h('p', { class: 'quiet' }, 'This policy does not exist.')
     : loading(page);
-  return [title,
-    [link('#/policies', 'Policies'), heading(title), result(page), one ? details(one) : missing]];
+  return [title, [link('#/policies', 'Policies', { class: 'back' }), heading(title), result(page),
+    one ? details(one) : missing]];
 };
 
 /** @type {(page: Page<Data>, p?: Policy) => unknown[]} */

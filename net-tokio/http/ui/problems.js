@@ -65,8 +65,8 @@ const before = ({ Event: event, Since: start }) => event && h('p', { class: 'not
 const row = p => h('li', { 'data-key': `${p.Kind} ${p.Name} ${p.ServiceID} ${p.Node}` },
   h('div', { class: 'line' }, dot(p.Status), title(p),
     h('span', { class: `badge ${p.Status}` }, state(p)),
-    p.Since > 0 && h('span', { class: 'end quiet' },
-      `since ${clock(p.Since * 1000)}, `, since(p.Since * 1000))),
+    p.Since > 0 && h('span', { class: 'end quiet when' },
+      'for ', since(p.Since * 1000), ', since ', h('time', {}, clock(p.Since * 1000)))),
   h('p', { class: 'notes output' }, reasons(p)),
   p.Kind === 'service' && [before(p),
     h('p', { class: 'notes' }, h('code', {}, nameOf(p)), ' ', copyButton(nameOf(p)))]);

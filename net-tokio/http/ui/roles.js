@@ -61,8 +61,8 @@ const showOne = page => {
   const title = one?.role.Name ?? 'ACL role';
   const missing = page.data ? h('p', { class: 'quiet' }, 'This role does not exist.')
     : loading(page);
-  return [title,
-    [link('#/roles', 'Roles'), heading(title), result(page), one ? details(one) : missing]];
+  return [title, [link('#/roles', 'Roles', { class: 'back' }), heading(title), result(page),
+    one ? details(one) : missing]];
 };
 
 /** @type {(page: Page<Data>, r?: Partial<Role>) => unknown[]} */

@@ -3,7 +3,7 @@
 
 import { h } from './dom.js';
 import { deleteButton, entry, write } from './forms.js';
-import { list } from './parts.js';
+import { list, shortId } from './parts.js';
 import { may } from './permissions.js';
 import { store } from './store.js';
 
@@ -34,8 +34,8 @@ const traits = s => [
 /** @param {Session} s */
 const row = s => entry(s.ID,
   may('session', 'write', s.Node) && deleteButton(s.ID, nameOf(s), 'Destroy'),
-  h('div', { class: 'line' }, h('b', {}, s.Name || '(no name)')),
-  h('div', { class: 'line' }, h('code', {}, s.ID),
+  h('div', { class: 'line' }, h('b', {}, s.Name || 'Session without a name')),
+  h('div', { class: 'line' }, shortId(s.ID),
     traits(s).map(text => h('span', { class: 'tag' }, text))));
 
 /** @type {(node: string, page: Page<Session[] | null>) => unknown} */

@@ -87,7 +87,7 @@ export const finishLogin = async () => {
   const begun = JSON.parse(sessionStorage.getItem(BEGUN) ?? 'null');
   if (!begun || begun.state !== answer.get('state')) {
     sessionStorage.setItem(FAILURE, 'This login has not begun in this tab. Log in again.');
-    return '/ui/';
+    return '/ui/#/login';
   }
   sessionStorage.removeItem(BEGUN);
   sessionStorage.setItem(FAILURE, await redeem(begun, answer));

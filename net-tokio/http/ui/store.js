@@ -34,7 +34,7 @@ export const store = {
   // Whether no other agent answers.
   isAlone: false,
   // Whether the token allows to read the roles of servers.
-  seesRoles: true,
+  seesRoles: undefined,
   // The servers with their role, once one of them has told.
   servers: [],
   // What the view has asked for. Undefined: it is still loading.

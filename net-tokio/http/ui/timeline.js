@@ -2,13 +2,13 @@
 
 import { describe, send, sleep, visible } from './api.js';
 import { h } from './dom.js';
-import { badge, dot, link, linkTo } from './parts.js';
+import { badge, dot, link, linkTo, rowsOf } from './parts.js';
 import { clock, count, duration, gist, time } from './words.js';
 
-const SPANS = { '15m': '15 min', '1h': 'hour', '6h': '6 h', '24h': 'day' };
+const SPANS = { '15m': '15 minutes', '1h': 'hour', '6h': '6 hours', '24h': 'day' };
 const USUAL = '1h';
 const REFRESH_MS = 10_000;
-// Most services in the overview, and in the view of the timeline.
+// Most services in the overview, and in the history.
 const [EXCERPT_ROWS, ALL_ROWS] = [8, 200];
 // The size of a band. The browser stretches it.
 const [WIDTH, HEIGHT] = [1000, 20];
@@ -18,18 +18,18 @@ const MIN_WIDTH = 3;
 const MARKS = 6;
 const STEPS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14_400];
 // The text of an event takes this share of the axis. Events without space for it are only lines.
-const TEXT = 0.2;
+const textShare = () => innerWidth > 600 ? 0.2 : 0.45;
 
 // What is loaded: the timeline of some span, and a service at some moment.
 let loaded = { span: '', data: null, error: '' };
 let moment = { key: '', instances: null, error: '' };
 
-// `#/timeline/SPAN/SECOND/SERVICE`
-const read = rest => {
-  const [span, at, ...name] = rest.split('/');
-  return { span: SPANS[span] ? span : USUAL, at: Number(at) || 0, name: name.join('/') };
+// From the filters of the history. `at` and `of` choose a moment of a service.
+const read = ({ since, at, of }) => {
+  const span = Object.hasOwn(SPANS, since) ? since : since === '168h' ? '24h' : USUAL;
+  return { span, at: Number(at) || 0, name: of ?? '' };
 };
-const addressOf = (span, at, name) => `#/timeline/${span}/${at}/${encodeURIComponent(name)}`;
+const addressOf = (filters, at, name) => linkTo.history({ ...filters, at, of: name });
 
 const loadMoment = async (at, name) => {
   const key = `${at}/${name}`;
@@ -44,8 +44,8 @@ const loadMoment = async (at, name) => {
 };
 
 // Loads what a view needs, and keeps it up to date. Returns a function that ends it.
-export const open = (rest, renderSoon, limit = ALL_ROWS) => {
-  const { span, at, name } = read(rest);
+export const open = (filters, renderSoon, limit = ALL_ROWS) => {
+  const { span, at, name } = read(filters);
   let isOver = false;
   const run = async () => {
     while (!isOver) {
@@ -66,7 +66,7 @@ export const open = (rest, renderSoon, limit = ALL_ROWS) => {
   return () => { isOver = true; };
 };
 
-export const openExcerpt = (rest, renderSoon) => open(rest, renderSoon, EXCERPT_ROWS);
+export const openExcerpt = (_, renderSoon) => open({}, renderSoon, EXCERPT_ROWS);
 
 // The states of a service, each with its end.
 const statesOf = (steps, until) => steps.map(([at, [passing, warning, critical]], i) => {
@@ -105,13 +105,13 @@ const outage = states => {
   return states[i];
 };
 
-const summary = (row, span) => {
+const summary = (row, filters) => {
   const now = row.states.at(-1);
   const changes = row.changes > 0 ? count(row.changes, 'change') : 'degraded';
   const text = row.down > 0 ? `${isDown(now) ? 'not' : 'was not'} in DNS for ${duration(row.down)}`
     : changes;
-  return link(addressOf(span, (outage(row.states) ?? now).at, row.name), text,
-    { class: isDown(now) ? 'badge critical' : 'quiet' });
+  return link(addressOf(filters, (outage(row.states) ?? now).at, row.name), text,
+    { class: isDown(now) ? 'figure badge critical' : 'figure quiet' });
 };
 
 const axis = data => {
@@ -125,12 +125,14 @@ const axis = data => {
   const left = t => `left: ${(Math.min(share(t), 1) * 100).toFixed(2)}%`;
   // The latest events get their text first. One at the end has it on its other side.
   let free = Infinity;
+  const room = textShare();
   const texts = data.Events.toReversed().map(([t, name, payload]) => {
-    const isLast = share(t) > 1 - TEXT;
-    const [from, to] = isLast ? [share(t) - TEXT, share(t)] : [share(t), share(t) + TEXT];
+    const isLast = share(t) > 1 - room;
+    const [from, to] = isLast ? [share(t) - room, share(t)] : [share(t), share(t) + room];
     if (to > free) return false;
     free = from;
-    const style = isLast ? `right: ${((1 - share(t)) * 100).toFixed(2)}%` : left(t);
+    const side = isLast ? `right: ${((1 - share(t)) * 100).toFixed(2)}%` : left(t);
+    const style = `${side}; max-width: ${room * 100}%`;
     return h('span', { class: 'event', style }, gist(payload ? `${name}: ${payload}` : name));
   });
   return h('li', { class: 'axis', 'data-key': 'the axis' }, h('div', {}, texts,
@@ -140,36 +142,50 @@ const axis = data => {
 
 // The rows of all services that have changed or have problems, those without any healthy instance
 // for the longest time first.
-export const chart = (limit = EXCERPT_ROWS) => {
+export const chart = filters => {
   const { span, data, error } = loaded;
-  if (!data) return h('p', { class: 'quiet' }, error || 'Loading …');
-  const all = data.Services.map(s => rowOf(s, data));
+  const chosen = read(filters ?? {});
+  if (!data || span !== chosen.span) return h('p', { class: 'quiet' }, error || 'Loading …');
+  const only = filters?.service?.toLowerCase();
+  const all = data.Services.filter(s => !only || s.Name.toLowerCase() === only)
+    .map(s => rowOf(s, data));
   const rows = all.filter(r => !r.isQuiet).sort((a, b) => b.down - a.down || b.changes - a.changes);
   const quiet = all.filter(r => r.isQuiet).map(r => r.name);
-  const shown = quiet.slice(0, 30).join(', ');
+  const shown = rows.slice(0, filters ? rowsOf('timeline', EXCERPT_ROWS) : EXCERPT_ROWS);
   // An older agent sends all services.
-  const [changed, unchanged] = data.Totals ?? [rows.length, quiet.length];
+  const [changed, unchanged] = !only && data.Totals || [rows.length, quiet.length];
+  const rest = changed - shown.length;
+  const more = () => {
+    if (!filters) return h('p', {}, link('#/history', `All ${count(changed, 'service')}`));
+    const next = Math.min(rows.length - shown.length, 2 * EXCERPT_ROWS);
+    return shown.length < rows.length
+      ? h('p', {}, h('button', { type: 'button', 'data-do': 'more', 'data-list': 'timeline',
+        'data-size': EXCERPT_ROWS }, `Show ${next} more of ${count(rest, 'service')}`))
+      : h('p', { class: 'quiet' }, `${count(rest, 'more service')} had shorter outages `,
+        'or fewer changes.');
+  };
   return [
     rows.length > 0 && h('ul', { class: 'timeline', 'data-key': 'timeline' }, axis(data),
-      rows.slice(0, limit).map(r => h('li', { 'data-key': r.name, 'data-service': r.name },
-        link(linkTo.service(r.name), r.name), band(r, data), summary(r, span)))),
-    changed > limit && (limit < ALL_ROWS
-      ? h('p', {}, link(`#/timeline/${span}`, `All ${count(changed, 'service')}`))
-      : h('p', { class: 'quiet' }, `${count(changed - limit, 'more service')} had shorter outages `,
-        'or fewer changes.')),
-    quiet.length > 0 && h('p', { class: 'quiet' }, `No change: ${shown}`,
+      shown.map(r => h('li', { 'data-key': r.name, 'data-service': r.name },
+        link(linkTo.service(r.name), r.name), band(r, data), summary(r, filters),
+        r.name === chosen.name && details(chosen)))),
+    chosen.name !== '' && !shown.some(r => r.name === chosen.name) && details(chosen),
+    rest > 0 && more(),
+    all.length === 0 && h('p', { class: 'quiet' }, 'No service to show.'),
+    quiet.length > 0 && h('p', { class: 'quiet' }, `No change: ${quiet.slice(0, 30).join(', ')}`,
       unchanged > 30 && ` and ${(unchanged - 30).toLocaleString('en')} more`),
   ];
 };
 
 // The address of the moment on which somebody has clicked. `undefined`: it was something else.
-export const addressAt = event => {
+export const addressAt = (event, rest) => {
   const drawn = event.target.closest('svg.band');
   if (!drawn || !loaded.data) return undefined;
   const { left, width } = drawn.getBoundingClientRect();
   const { Since: since, Until: until } = loaded.data;
   const second = Math.round(since + (event.clientX - left) / width * (until - since));
-  return addressOf(loaded.span, second, drawn.closest('li').dataset.service);
+  const filters = Object.fromEntries(new URLSearchParams(rest));
+  return addressOf(filters, second, drawn.closest('li').dataset.service);
 };
 
 const instanceAt = ({ Node: node, Service: service, Checks: checks }) => {
@@ -178,7 +194,7 @@ const instanceAt = ({ Node: node, Service: service, Checks: checks }) => {
   return h('li', { 'data-key': `${node.Node} ${service.ID}` },
     h('div', { class: 'line' }, dot(status), h('b', {}, service.ID),
       h('span', {}, 'on ', link(linkTo.node(node.Node), node.Node)),
-      h('code', {}, `${service.Address || node.Address}:${service.Port}`),
+      h('code', {}, service.Address || node.Address, service.Port > 0 && `:${service.Port}`),
       h('span', { class: 'end' }, badge(status))),
     bad.length > 0 && h('ul', { class: 'reasons' }, bad.map(c => h('li', { class: c.Status },
       h('b', {}, c.CheckID === 'serfHealth' ? 'The node has failed' : c.Name),
@@ -187,22 +203,15 @@ const instanceAt = ({ Node: node, Service: service, Checks: checks }) => {
 
 const details = ({ at: second, name }) => {
   const { instances, error } = moment;
-  return h('section', { class: 'card', 'data-key': 'moment' },
-    h('h2', {}, `${name} at ${clock(second * 1000)}`),
+  return h('section', { class: 'moment', 'data-key': 'moment', 'data-focus': true, tabindex: -1 },
+    h('h3', {}, `${name} at ${clock(second * 1000)}`),
     error && h('p', { class: 'critical' }, error),
     !error && !instances && h('p', { class: 'quiet' }, 'Loading …'),
     instances && (instances.length === 0 ? h('p', { class: 'quiet' }, 'It did not exist.')
       : h('ul', { class: 'list' }, instances.map(instanceAt))));
 };
 
-export const timeline = rest => {
-  const chosen = read(rest);
-  return ['Timeline', [
-    h('h1', { tabindex: -1 }, 'Timeline'),
-    h('p', { class: 'spans' }, 'The last', Object.entries(SPANS).map(([span, text]) =>
-      link(`#/timeline/${span}`, text, { 'aria-current': span === chosen.span && 'true' }))),
-    h('section', { class: 'card' }, chart(ALL_ROWS)),
-    chosen.name ? details(chosen)
-      : h('p', { class: 'quiet' }, 'Click a moment to see the instances as they were then.'),
-  ]];
-};
+export const card = filters => h('section', { class: 'card', 'data-key': 'chart' },
+  h('div', { class: 'line title' }, h('h2', {}, `Health in the last ${SPANS[read(filters).span]}`),
+    h('span', { class: 'end quiet' }, 'Click a moment to see its instances.')),
+  chart(filters));

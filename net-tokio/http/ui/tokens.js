@@ -13,8 +13,9 @@ import {
   loadPolicies,
 } from './grants.js';
 import { ownToken } from './login.js';
-import { copyButton, expiry, link, linkTo } from './parts.js';
+import { copyButton, expiry, link, linkTo, shortId } from './parts.js';
 import { may } from './permissions.js';
+import { tokenName } from './words.js';
 
 /** @import { Kind } from './editor.js' */
 /** @import { Get, Outcome, Page, View } from './forms.js' */
@@ -99,14 +100,14 @@ const buttons = t => may('acl', 'write') && [
 
 /** @type {(data: Data) => (t: Token) => Element} */
 const row = ({ ofHosts }) => t => entry(t.AccessorID, !ofHosts.has(t.AccessorID) && buttons(t),
-  h('div', { class: 'line' }, h('b', {}, t.Name || t.Description || '(no description)'),
+  h('div', { class: 'line' }, h('b', {}, tokenName(t)),
     t.Name && remark(t.Description),
     isOwn(t) && h('span', { class: 'badge passing' }, 'your token'),
     t.AccessorID === ANONYMOUS && remark('built-in'),
     t.ExpirationTime && remark(expiry(t.ExpirationTime))),
-  h('div', { class: 'line' }, h('code', { title: 'AccessorID' }, t.AccessorID), grantTags(t),
+  h('div', { class: 'line' }, shortId(t.AccessorID), grantTags(t),
     traits(t).map(text => h('span', { class: 'tag' }, text)),
-    link(linkTo.journal({ author: t.AccessorID }), 'its changes', { class: 'tag' })));
+    link(linkTo.history({ author: t.AccessorID }), 'its changes', { class: 'aside' })));
 
 /** @param {Token} t */
 const texts = t =>

@@ -83,9 +83,20 @@ const health = ({ status }) => h('span', { class: `badge ${status}` }, HEALTH[st
 /** @param {Vertex} vertex */
 const severity = ({ status }) => ({ critical: 3, gone: 1, warning: 1, passing: 0 })[status];
 
-/** @type {(vertex: Vertex, isFocus?: boolean) => Element} */
-const box = (vertex, isFocus) => link(linkTo.topology(vertex.name),
-  [h('b', {}, vertex.name), health(vertex)],
+/**
+ * A healthy service whose calls are denied does not work, so it must not look fine.
+ * @type {(vertex: Vertex, callers: Set<string>) => boolean}
+ */
+const looksDenied = ({ name, status }, callers) =>
+  status === 'passing' && callers.has(name.toLowerCase());
+
+/** @param {Edge[]} edges */
+const deniedCallers = edges => new Set(edges.filter(e => e.isDenied).map(e => e.from));
+
+/** @type {(vertex: Vertex, callers: Set<string>, isFocus?: boolean) => Element} */
+const box = (vertex, callers, isFocus) => link(linkTo.topology(vertex.name),
+  [h('b', {}, vertex.name), looksDenied(vertex, callers)
+    ? h('span', { class: 'badge critical' }, 'denied') : health(vertex)],
   { class: vertex.status, title: vertex.name, 'aria-current': isFocus && 'true' });
 
 /** The edges that matter most. @type {(edges: Edge[], lookup: Lookup) => Edge[]} */
@@ -122,7 +133,8 @@ const focused = (name, { edges, peers }, lookup) => {
   const page = HOST.test(id) ? linkTo.node(own.name.replace(HOST, '')) : linkTo.service(own.name);
   return [
     h('p', { class: 'line' }, health(own), link(page, 'Instances and health checks')),
-    drawing(drawn, edges.length, key => box(lookup(key.slice(1)), key[0] === '=')),
+    drawing(drawn, edges.length,
+      key => box(lookup(key.slice(1)), deniedCallers(edges), key[0] === '=')),
     peers && [connections(name, peers), own.status === 'critical' && dependents(name, peers)],
   ];
 };
@@ -147,9 +159,10 @@ const summaries = (edges, lookup) => {
   return [...all.values()].sort((a, b) => severity(b) - severity(a) || b.denied - a.denied);
 };
 
-/** @param {Summary} s */
-const row = s => h('li', { 'data-key': s.name },
-  h('div', { class: 'line' }, dot(s.status), link(linkTo.topology(s.name), s.name), health(s),
+/** @type {(callers: Set<string>) => (s: Summary) => Element} */
+const row = callers => s => h('li', { 'data-key': s.name },
+  h('div', { class: 'line' }, dot(looksDenied(s, callers) ? 'denied' : s.status),
+    link(linkTo.topology(s.name), s.name), !looksDenied(s, callers) && health(s),
     s.denied > 0 && h('span', { class: 'badge critical' }, `${s.denied} denied`),
     h('span', { class: 'end quiet' },
       `${count(s.inbound, 'downstream')}, ${count(s.outbound, 'upstream')}`)));
@@ -160,9 +173,9 @@ const overview = (page, { edges, isPartial }, lookup) => [
     `${edges.filter(e => e.isDenied).length} denied. Choose a service to focus on it.`,
     isPartial && ` This counts only connections of the first ${MAX_QUERIED_SERVICES} services.`),
   drawing(edges.length > MAX_EDGES ? excerpt(edges, lookup) : edges, edges.length,
-    id => box(lookup(id))),
-  filteredList('services', page, summaries(edges, lookup),
-    { row, texts: s => [s.name, HEALTH[s.status], s.denied > 0 ? 'denied' : ''] }),
+    id => box(lookup(id), deniedCallers(edges))),
+  filteredList('services', page, summaries(edges, lookup), { row: row(deniedCallers(edges)),
+    texts: s => [s.name, HEALTH[s.status], s.denied > 0 ? 'denied' : ''] }),
 ];
 
 /** @type {(name: string, page: Page<Data>) => View} */
@@ -170,8 +183,8 @@ const show = (name, page) => {
   const title = name ? `Topology of ${name}` : 'Topology';
   const content = page.data && store.catalog &&
     (name ? focused(name, page.data, catalog()) : overview(page, page.data, catalog()));
-  return [title,
-    [name !== '' && link('#/topology', 'Topology'), heading(title), content ?? loading(page)]];
+  return [title, [name !== '' && link('#/topology', 'Topology', { class: 'back' }), heading(title),
+    content ?? loading(page)]];
 };
 
 // The page filters and sorts the services by their connections, so it needs all their states.

@@ -7,8 +7,8 @@ import { connections, dependents } from './connections.js';
 import { h } from './dom.js';
 import { result } from './forms.js';
 import {
-  badge, bar, checkRow, dot, heading, instanceRow, link, linkTo, list, none, reasons, tags,
-  wantedRows,
+  badge, bar, checkRow, dot, heading, historyLink, instanceRow, link, linkTo, list, none, reasons,
+  tags, wantedRows,
 } from './parts.js';
 import { adviceCard, problems, remindersCard } from './problems.js';
 import { sessions } from './sessions.js';
@@ -99,7 +99,7 @@ const servers = () => {
 };
 
 const card = (href, name, counts, words) => h('a', { class: 'card number', href },
-  h('span', {}, name), h('strong', {}, sum(counts).toLocaleString('en')), bar(counts), words);
+  h('strong', {}, sum(counts).toLocaleString('en')), h('span', {}, name), words, bar(counts));
 
 const numbers = ({ services, nodes, states, checks }) => h('div', { class: 'numbers' },
   card('#/services', 'Services', services, tally(services, OF_SERVICES)),
@@ -108,12 +108,12 @@ const numbers = ({ services, nodes, states, checks }) => h('div', { class: 'numb
 
 export const overview = (_, page) => ['Overview', [
   heading('Overview'),
-  problems(page),
-  h('section', { class: 'card' }, h('h2', {}, link('#/timeline', 'The last hour')), chart()),
   store.catalog ? numbers(store.catalog.summary) : h('div', {}, waiting()),
+  problems(page),
+  h('section', { class: 'card' }, h('h2', {}, link('#/history', 'The last hour')), chart()),
   h('div', { class: 'columns' }, store.catalog ? servers() : h('section', {}),
     h('section', { class: 'card' }, h('h2', {}, 'Latest changes'), changes('latest'),
-      h('p', {}, link('#/events', 'All changes and events')))),
+      h('p', {}, link('#/history', 'The whole history')))),
   adviceCard(),
   remindersCard(),
 ]];
@@ -131,7 +131,8 @@ export const services = () => ['Services', [heading('Services'), !store.catalog 
   list('services', store.catalog.services, serviceRow, none('services', 'There are no services yet.')),
 ]]];
 
-const latest = name => [h('h2', {}, 'Latest changes'), changes(`changes of ${name}`)];
+const latest = (name, filters) => [h('h2', {}, 'Latest changes'), changes(`changes of ${name}`),
+  historyLink(filters, `The whole history of ${name}`)];
 
 export const service = (name, page) => {
   const [s] = store.catalog?.services.items ?? [];
@@ -147,7 +148,7 @@ export const service = (name, page) => {
     h('p', {}, link(linkTo.topology(name), 'Show in the topology')), content,
     page.data && store.catalog && [(!s || s.status === 'critical') && dependents(name, page.data),
       connections(name, page.data)],
-    latest(name)]];
+    latest(name, { service: name })]];
 };
 
 export const nodes = () => ['Nodes', [heading('Nodes'), !store.catalog ? waiting() : [
@@ -165,7 +166,8 @@ export const node = (name, page) => {
   const [n] = store.catalog.nodes.items;
   if (!n) {
     return [name, [back, heading(name), h('p', { class: 'quiet' }, 'This node is not in the ' +
-      'cluster now. It may have left.', access.isOn && ' Or ACLs hide it.'), latest(name)]];
+      'cluster now. It may have left.', access.isOn && ' Or ACLs hide it.'),
+    latest(name, { node: name })]];
   }
   return [name, [
     back, heading(name), result(page), reasons(n.checks),
@@ -178,7 +180,7 @@ export const node = (name, page) => {
     list(`checks ${name}`, store.catalog.checks,
       c => checkRow(c, c.ServiceID && h('span', {}, 'of ', c.ServiceID)), 'No health checks.'),
     sessions(name, page),
-    latest(name),
+    latest(name, { node: name }),
   ]];
 };
 
@@ -191,8 +193,6 @@ export const checks = () => ['Health checks', [heading('Health checks'), !store.
     `${count(store.catalog.checks.total, 'health check')}, those with problems first`),
   list('checks', store.catalog.checks, placed, none('health checks', 'There are no health checks yet.')),
 ]]];
-
-export const events = () => ['Events', [heading('Changes and events'), changes('events')]];
 
 const keySearch = page => page.error ? 'KV search is unavailable.' : 'Searching the KV store …';
 

@@ -26,6 +26,12 @@ export const date = at => `${day(new Date(at))} ${time(at)}`;
 // The time of day, with the date if that was not today.
 export const clock = at => day(new Date(at)) === day(new Date()) ? time(at) : date(at);
 
+// `Today`, or a date.
+export const dayName = at => day(new Date(at)) === day(new Date()) ? 'Today' : day(new Date(at));
+
+// What people call a token: its owner, its description, or the beginning of its ID.
+export const tokenName = t => t.Name || t.Description || `token ${t.AccessorID.slice(0, 8)}`;
+
 // `1 node`, `2 nodes`, `1,000 nodes`.
 export const count = (n, one, many = `${one}s`) =>
   `${n.toLocaleString('en')} ${n === 1 ? one : many}`;
@@ -46,5 +52,5 @@ export const gist = text => {
 export const duration = seconds => {
   const [hours, min, s] = [seconds / 3600, seconds / 60 % 60, seconds % 60].map(Math.floor);
   const parts = [hours && `${hours} h`, min && `${min} min`, !hours && s && `${s} s`];
-  return parts.filter(Boolean).join(' ') || '0 s';
+  return (parts.filter(Boolean).join(' ') || '0 s').replaceAll(' ', '\u00a0');
 };

@@ -17,7 +17,7 @@ const FILES: &[(&str, &str)] = files!(
     "intentions.js" "keys.js" "login.js" "parts.js" "permissions.js" "policies.js" "problems.js"
     "roles.js" "sessions.js" "store.js" "syntax.js" "timeline.js" "tokens.js" "topology.js"
     "views.js" "words.js" "callback.html" "callback.js" "sso.js" "code.js" "colours.js"
-    "difference.js" "journal.js" "vendor.js"
+    "difference.js" "journal.js" "vendor.js" "adoption.js" "history.js" "hosts.js"
 );
 
 /// A file of the web UI, or a redirect to one.

@@ -183,6 +183,7 @@ impl Rows<'_> {
             "node": member.record.name.as_str(), "id": id, "name": instance_name(&record.name, id),
             "service": record.name, "address": address(member, &record), "meta": meta,
             "tags": record.tags, "status": found.health(self.view),
+            "weights": { "passing": record.weights.passing, "warning": record.weights.warning },
         });
         self.call.spend(checks.len() * ELEMENT);
         out.serialize_element(&WithChecks { fields, checks, instance_count: None })
