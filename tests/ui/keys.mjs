@@ -18,8 +18,13 @@ await scenario(() => server(10, ACLS), {
   async 'hidden entries are not called missing'(tab, one) {
     await one.api('PUT', 'kv/config/a', 1);
     await one.api('PUT', 'kv/open/a', 1);
-    await tab.open(one, 'keys/');
+    await tab.open(one, 'keys/config/');
+    await tab.shows('Log in to quorate');
+    // If the anonymous token may read some keys, their view needs no login.
+    const { Policies } = await one.token('public', 'key_prefix "open/" { policy = "read" }');
+    await one.api('PUT', 'acl/token/00000000-0000-0000-0000-000000000002', { Policies });
     await tab.shows('No keys are visible here without an ACL token.');
+    await tab.open(one, 'keys/');
     const rules = 'key_prefix "open/" { policy = "read" } node_prefix "" { policy = "read" }';
     await tab.logIn((await one.token('reader', rules)).SecretID);
     await tab.shows('open/', 'entries may be missing');
@@ -138,7 +143,7 @@ await scenario(() => server(10, ACLS), {
     await tab.open(one, 'keys/freeze');
     await tab.fill({ 'Value (1 byte)': 'my draft' });
     await tab.click('Log out');
-    await tab.shows('Enter the SecretID');
+    await tab.shows('Log in to quorate');
     assert.match(tab.question, /Discard/);
     for (const text of ['my draft', 'freeze', ROOT]) await tab.lacks(text);
   },

@@ -149,9 +149,11 @@ const draw = () => {
   const entries = offered();
   for (const a of $('menu').children) a.hidden = !entries.includes(a);
   const hasAnswer = store.isLoaded || store.problem !== '';
-  const wasHidden = $('menu').hidden;
-  $('menu').hidden = !hasAnswer || entries.length === 0;
-  if (wasHidden) markMenu();
+  $('menu').hidden = entries.length === 0;
+  if (hasAnswer && $('menu').classList.contains('waiting')) {
+    $('menu').classList.remove('waiting');
+    markMenu();
+  }
   if (showsLogin()) {
     document.title = 'Log in – quorate';
     update(content, h('main', {}, h('div')));
