@@ -227,7 +227,8 @@ async fn read_begun(p: &Parsed, client: &Client) -> CommandResult<Adoption> {
     match read(client).await.context("Error")? {
         Some(adoption) if adoption.is_rekeying == wanted.is_rekeying => Ok(adoption),
         _ => {
-            let (what, command) = (wanted.noun(), command(&wanted));
+            let what = wanted.noun();
+            let command = command(&wanted);
             refuse(format!("Error: no {what} has begun; run '{command}' on a server"))
         }
     }

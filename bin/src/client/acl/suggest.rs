@@ -53,7 +53,8 @@ impl Suggestion {
 fn describe_unlisted(hosts: &[HostSummary]) -> String {
     let mut text = String::new();
     for host in hosts.iter().filter(|host| !host.grants_by_default.is_empty()) {
-        let (node, services) = (&host.node, &host.grants_by_default);
+        let node = &host.node;
+        let services = &host.grants_by_default;
         let _ = writeln!(
             text,
             "These services leave DNS, because the list of {node} lacks them: {}. To keep them:\n  \

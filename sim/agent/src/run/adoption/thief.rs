@@ -222,11 +222,12 @@ impl Thief {
 
     fn enrollment(&self, Attempt { trick, victim, random, .. }: Attempt) -> EnrollRequest {
         let victim = &self.victims[victim];
+        // Sometimes it poses as a server's host without claiming to be a server.
+        let claims_role = random[2] < 192;
         let host = HostRequest {
             node: victim.name.clone(),
             token: victim.token.clone(),
-            // Sometimes it poses as a server's host without claiming to be a server.
-            management: victim.management.clone().filter(|_| random[2] < 192),
+            management: if claims_role { victim.management.clone() } else { None },
             invitation: None,
             is_returning: true,
         };
