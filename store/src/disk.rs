@@ -3,7 +3,7 @@
 //! It consists of a write-ahead log (WAL) and a database of the library `redb`. Both make each
 //! [`Disk::write`] atomic, also if the host loses power.
 
-use std::{io, path::Path, sync::Arc};
+use std::{io, ops::Bound, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::NodeId;
@@ -379,9 +379,12 @@ fn write_one(
     {
         log.retain_in(first.at.index.., |_, _| false).map_err(failed)?;
     }
+    // A cursor builds each page once, whereas `insert` would search and rewrite it for each entry.
+    let mut end = log.upper_bound_mut(Bound::<u64>::Unbounded).map_err(failed)?;
     for entry in entries {
-        log.insert(entry.at.index, &*encode(entry)).map_err(failed)?;
+        end.insert_before(entry.at.index, &*encode(entry)).map_err(failed)?;
     }
+    end.close().map_err(failed)?;
     Ok(entries.last().map(|e| e.at.index).or(last))
 }
 

@@ -204,7 +204,7 @@ impl Server {
                 let first = last.saturating_sub(random % 6).max(model.base.index + 1);
                 self.entries(first, count, 50)
             }
-            20..23 => self.entries(last + 1, count, 9000),
+            20..23 => self.entries(last + 1, count, 72_000),
             _ => self.entries(last + 1, count, 200),
         }
     }
@@ -256,7 +256,7 @@ fn move_wal(s: &mut Server) -> Checked {
     }
     let first = s.last() + 1;
     let is_cut = s.draws.percent(50);
-    let mut writes = vec![s.entries(first, if is_cut { 3 } else { 1 }, 20_000)];
+    let mut writes = vec![s.entries(first, if is_cut { 3 } else { 1 }, 160_000)];
     if is_cut {
         writes.push(s.entries(first, 1, 9));
     }
@@ -315,7 +315,7 @@ fn tear(s: &mut Server) -> Checked {
 
 /// Checks that a write which failed with a disk error succeeds when it is retried.
 fn retry(s: &mut Server) -> Checked {
-    let write = [s.entries(s.last() + 1, 3, 9000)];
+    let write = [s.entries(s.last() + 1, 3, 72_000)];
     s.file.0.fail_after(Some(s.draws.below(3) as u32));
     ensure!(s.write(&write).is_err(), "an error is not reported");
     s.file.0.fail_after(None);

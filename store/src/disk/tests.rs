@@ -248,7 +248,7 @@ fn servers_with_the_same_writes_seldom_empty_their_wals_together() {
         image.identity.node = NodeId::from_random([n; 16]);
         disk.write(&[image.to_write()]).unwrap();
         let empties = |index: &u64| {
-            let write = Write { entries: entries(*index, 1, 1, 400), ..Write::default() };
+            let write = Write { entries: entries(*index, 1, 1, 3200), ..Write::default() };
             disk.write(&[write]).unwrap();
             disk.parts.as_ref().unwrap().wal.as_ref().unwrap().end == 0
         };

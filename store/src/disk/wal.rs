@@ -15,18 +15,18 @@ use quorate_core::{NodeId, wire::checksum};
 
 use super::Blocks;
 use crate::{
-    encoding::{decode, encode},
+    encoding::{decode, decode_start, encode},
     replica::Write,
 };
 
 pub(super) const BYTES: u64 = 1 << 20;
-/// How much of the WAL's space is used at most, in bytes. Moving this much into the database
-/// takes about a millisecond.
-const USED_BYTES: u64 = 16 << 10;
+/// How much of the WAL's space is used at most, in bytes. It holds several batches of a busy
+/// server, and moving it into the database takes about a millisecond.
+const USED_BYTES: u64 = 128 << 10;
 const HEAD_BYTES: usize = 8;
 /// The WAL's space is examined in pieces of this size. The allocator would keep a buffer for
 /// all of it, which is a third of an idle server's memory.
-const PIECE_BYTES: usize = 64 << 10;
+const PIECE_BYTES: usize = USED_BYTES as usize;
 
 /// The write position in the current WAL.
 #[derive(Debug)]
@@ -84,11 +84,11 @@ pub(super) fn read(blocks: &dyn Blocks, open: Option<&Wal>) -> io::Result<Vec<u8
 
 /// Whether nothing was ever written behind the first piece of the WAL's space.
 fn fits_first_piece(blocks: &dyn Blocks) -> io::Result<bool> {
-    let zeros = vec![0; PIECE_BYTES];
-    let mut piece = zeros.clone();
+    let zeros = [0; 4096];
+    let mut piece = vec![0; PIECE_BYTES];
     for offset in (0..BYTES).step_by(PIECE_BYTES).skip(1) {
         blocks.read(offset, &mut piece)?;
-        if piece != zeros {
+        if piece.chunks(zeros.len()).any(|page| page != zeros) {
             return Ok(false);
         }
     }
@@ -120,10 +120,12 @@ impl Iterator for Records<'_> {
         let (length, rest) = self.rest.split_first_chunk()?;
         let (sum, rest) = rest.split_first_chunk()?;
         let (content, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
-        if content.is_empty() || checksum(content) != *sum {
+        // The number comes first, or `is_damaged` would compute a checksum at most offsets.
+        let (number, writes) = decode_start::<u64>(content)?;
+        if number != self.number || checksum(content) != *sum {
             return None;
         }
-        let (_, writes) = decode::<(u64, _)>(content).filter(|(n, _)| *n == self.number)?;
+        let writes = decode(writes)?;
         self.rest = rest;
         Some(writes)
     }

@@ -111,7 +111,7 @@ fn the_wal_joins_only_writes_that_continue_the_log() {
 #[test]
 fn all_of_the_wals_space_is_read_only_if_a_record_may_be_far_behind() {
     // A small record, a large one that ends with zeros, and the rest of a record far behind.
-    for (offset, number, is_whole) in [(0, 100_u32, false), (0, 100_000, true), (900_000, 1, true)]
+    for (offset, number, is_whole) in [(0, 100_u32, false), (0, 200_000, true), (900_000, 1, true)]
     {
         let file = Sparse::default();
         file.set_len(wal::BYTES).unwrap();
