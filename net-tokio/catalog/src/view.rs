@@ -388,10 +388,10 @@ impl View {
     /// The RPC address of the Raft leader. A sole voter counts as the leader even before its
     /// election, which it is certain to win.
     pub fn leader(&self) -> Option<SocketAddr> {
-        let id = match (self.lead(), &self.voters()[..]) {
-            (Some((id, _)), _) => id,
-            (None, [only]) => *only,
-            _ => return None,
+        let id = match self.lead() {
+            Some((id, _)) => id,
+            None if let [only] = self.voters()[..] => only,
+            None => return None,
         };
         self.live_servers().find(|m| m.record.id == id).and_then(Self::server_addr)
     }

@@ -57,7 +57,9 @@ impl RequestMemory {
     /// Reserves memory, and waits up to [`QUEUE_TIMEOUT`] for other requests to release some.
     pub(super) async fn wait_for(&self, bytes: usize) -> Result<Reservation, ApiError> {
         let Some(permits) = permits(bytes) else { return Ok(None) };
-        match timeout(QUEUE_TIMEOUT, Arc::clone(&self.0).acquire_many_owned(permits)).await {
+        let acquire = Arc::clone(&self.0).acquire_many_owned(permits);
+        // Boxed, because few requests get here, and each connection would have room for it.
+        match Box::pin(timeout(QUEUE_TIMEOUT, acquire)).await {
             Ok(Ok(permit)) => Ok(Some(permit)),
             _ => Err(ApiError::RequestMemory(TOTAL_BYTES >> 20)),
         }

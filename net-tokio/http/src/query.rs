@@ -38,8 +38,7 @@ impl Query {
                 return Err(ApiError::TooManyParameters(MAX_PAIRS));
             }
             let (key, value) = part.split_once('=').unwrap_or((part, ""));
-            let decode = |s: &str| percent_decode(&s.replace('+', " ")).map(Cow::into_owned);
-            let (Some(key), Some(value)) = (decode(key), decode(value)) else {
+            let (Some(key), Some(value)) = (decode_part(key), decode_part(value)) else {
                 return Err(ApiError::Encoding(part.to_owned()));
             };
             pairs.push((key, value));
@@ -130,6 +129,14 @@ impl Query {
         let index = text.parse().map_err(|_| ApiError::Index(text.to_owned()))?;
         Ok((index > 0).then_some((index, wait)))
     }
+}
+
+/// Decodes a key or a value of a query string, in which `+` stands for a space.
+fn decode_part(text: &str) -> Option<String> {
+    if !text.bytes().any(|byte| matches!(byte, b'+' | b'%')) {
+        return Some(text.to_owned());
+    }
+    percent_decode(&text.replace('+', " ")).map(Cow::into_owned)
 }
 
 /// Decodes `%xx`. `None` if a code is invalid or the result is not UTF-8.

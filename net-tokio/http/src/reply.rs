@@ -376,7 +376,11 @@ impl From<Reply> for Response<Full<Bytes>> {
             }
             headers.insert(QUERY_BACKEND, HeaderValue::from_static("blocking-query"));
             headers.insert(KNOWN_LEADER, HeaderValue::from_static(leader));
-            headers.insert(LAST_CONTACT, HeaderValue::from(meta.last_contact_ns() / 1_000_000));
+            let last_contact = match meta.last_contact_ns() / 1_000_000 {
+                0 => HeaderValue::from_static("0"),
+                ms => HeaderValue::from(ms),
+            };
+            headers.insert(LAST_CONTACT, last_contact);
         }
         if let Some(allow) = reply.allow {
             headers.insert(ALLOW, HeaderValue::from_static(allow));

@@ -98,8 +98,9 @@ fn head(path: &str) -> Option<&'static str> {
 pub(crate) fn find(path: &str) -> RouteMatch<'_> {
     // Look for a missing parameter before routing, or `service/deregister/` would match a service
     // with the ID `deregister/`.
-    let is_complete = ROUTES.iter().any(|r| r.pattern == path);
-    if !is_complete && let Some(name) = path.strip_suffix('/').and_then(missing) {
+    if let Some(name) = path.strip_suffix('/').and_then(missing)
+        && !ROUTES.iter().any(|r| r.pattern == path)
+    {
         return RouteMatch::Incomplete(name);
     }
     let router = &*ROUTER;

@@ -535,7 +535,7 @@ async fn answer(api: &Api, from: Origin, head: &Parts, body: Incoming) -> Reply 
     let config = &api.config;
     let announced = body.size_hint().upper().and_then(|bytes| usize::try_from(bytes).ok());
     let bytes = announced.unwrap_or(usize::MAX).min(config.body_bytes);
-    let memory = match Box::pin(api.memory.wait_for(bytes)).await {
+    let memory = match api.memory.wait_for(bytes).await {
         Ok(memory) => memory,
         Err(e) => return api.refuse(e),
     };
