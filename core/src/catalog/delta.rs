@@ -54,7 +54,7 @@ fn common_prefix(a: &[u8], b: &[u8]) -> usize {
 }
 
 /// Appends the delta of the text `window[start..]` against the template `window[..start]` to `out`.
-pub(super) fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
+pub fn encode(window: &[u8], start: usize, out: &mut Vec<u8>) {
     // A hash table from four bytes to their position. Each match is verified, so truncating a
     // position to 16 bits does no harm.
     let mut table = [0_u16; 1 << TABLE_BITS];
@@ -104,7 +104,7 @@ pub(super) fn encode_literally(text: &[u8], out: &mut Vec<u8>) {
 
 /// Consumes one delta, as [`encode`] wrote it, from the front of `deltas`, and appends the decoded
 /// bytes to `out`.
-pub(super) fn decode(template: &[u8], deltas: &mut &[u8], out: &mut Vec<u8>) {
+pub fn decode(template: &[u8], deltas: &mut &[u8], out: &mut Vec<u8>) {
     let start = out.len();
     loop {
         let literals = read_number(deltas);

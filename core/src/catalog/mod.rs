@@ -33,7 +33,8 @@
 //! [`Reader`], which finds the names of services in bodies.
 
 mod copy;
-mod delta;
+#[doc(hidden)]
+pub mod delta;
 mod grant;
 mod horizon;
 mod key;

@@ -12,6 +12,7 @@ pub(super) mod preview;
 mod rights_cache;
 mod scrapers;
 mod signed;
+mod stored;
 
 use std::{
     collections::BTreeMap,
@@ -49,6 +50,7 @@ use crate::{
 use expired::ExpiredTokens;
 use policies::StoredPolicy;
 use rights_cache::RightsCache;
+use stored::{Form, Stored, Template};
 
 const DENY_ALL: Switch = Switch { is_on: true, denies: true, lists_need_rule: true };
 
@@ -59,7 +61,8 @@ pub struct AclState {
     datacenter: String,
     switch: Switch,
     /// The tokens by accessor ID.
-    tokens: BTreeMap<String, Token>,
+    tokens: BTreeMap<String, Stored<Token>>,
+    token_template: Template,
     expired: ExpiredTokens,
     /// The revoked tokens of hosts. They are refused even if a snapshot restore has put them back
     /// into `tokens`.
@@ -76,7 +79,8 @@ pub struct AclState {
     trust_version: u64,
     /// The accessor ID of each token, by the hash of its secret.
     secrets: BTreeMap<String, String>,
-    policies: BTreeMap<String, StoredPolicy>,
+    policies: BTreeMap<String, Stored<StoredPolicy>>,
+    policy_template: Template,
     roles: BTreeMap<String, Role>,
     queries: Queries,
     pairs: Pairs,
@@ -196,17 +200,21 @@ impl AclState {
     /// Stores a record, either as the log has it or in the redacted form for agents. An empty value
     /// deletes the record.
     pub fn set(&mut self, key: &str, value: &[u8]) {
-        self.set_lazily(key, value);
+        self.store(key, value, Form::Plain);
         // The leader reads the rules of all hosts in one step, which must not have to parse them.
         if let Some(id) = key.strip_prefix(ACL_PREFIX).and_then(|key| key.strip_prefix("policy/")) {
             self.rules_of(id);
         }
     }
 
-    /// Like [`Self::set`], but the rules of a policy are parsed only when they are needed. An agent
-    /// has the policy of every host, and uses few of them.
+    /// Like [`Self::set`], but a token or policy stays packed until it is needed. An agent has
+    /// those of every host, and uses few of them.
     #[doc(hidden)]
     pub fn set_lazily(&mut self, key: &str, value: &[u8]) {
+        self.store(key, value, Form::Packed);
+    }
+
+    fn store(&mut self, key: &str, value: &[u8], form: Form) {
         if let Some(accessor) = key.strip_prefix(revocations::PREFIX) {
             self.trust_version += 1;
             return self.revoked.set(accessor, from_json(value));
@@ -240,7 +248,7 @@ impl AclState {
         match kind {
             "switch" => self.switch = from_json(value).unwrap_or_default(),
             "rekeyed" => return self.rekeyed = from_json(value),
-            "token" => return self.set_token(id, from_json(value)),
+            "token" => return self.set_token(id, from_json(value), form),
             "pair" => return self.pairs.set(id, from_json(value)),
             "query" => return self.queries.set(id, from_json(value)),
             "acme" => return replace(&mut self.accounts, id, from_json(value)),
@@ -248,7 +256,10 @@ impl AclState {
             "address" => return self.addresses.set(id, from_json(value)),
             "config" => return replace(&mut self.configs, id, from_json(value)),
             "intention" => return self.intentions.set(id, from_json(value)),
-            "policy" => replace(&mut self.policies, id, from_json(value).map(StoredPolicy::new)),
+            "policy" => {
+                let store = |policy| Stored::new(policy, form, &mut self.policy_template);
+                replace(&mut self.policies, id, from_json(value).map(store));
+            }
             "role" => replace(&mut self.roles, id, from_json(value)),
             _ => return,
         }
@@ -256,7 +267,7 @@ impl AclState {
         self.rights = Mutex::default();
     }
 
-    fn set_token(&mut self, accessor: &str, token: Option<Token>) {
+    fn set_token(&mut self, accessor: &str, token: Option<Token>, form: Form) {
         let hashed = |token: &Token| match token.secret.as_str() {
             "" => token.hash.clone(),
             secret => hash(secret),
@@ -274,6 +285,7 @@ impl AclState {
             if !hash.is_empty() {
                 self.secrets.insert(hash, accessor.to_owned());
             }
+            let token = Stored::new(token, form, &mut self.token_template);
             self.tokens.insert(accessor.to_owned(), token);
         }
     }
@@ -347,9 +359,11 @@ impl AclState {
         fn entry(kind: &str, id: &str, value: &impl serde::Serialize) -> (String, Vec<u8>) {
             (key(kind, id).to_string(), to_json(value))
         }
-        let mut all = vec![entry("switch", "", &self.switch)];
-        all.extend(self.tokens.iter().map(|(id, token)| entry("token", id, token)));
-        all.extend(self.policies.iter().map(|(id, policy)| entry("policy", id, &policy.record)));
+        let switch = entry("switch", "", &self.switch);
+        let tokens = self.tokens.iter().map(|(id, token)| (key("token", id), token.json()));
+        let policies = self.policies.iter().map(|(id, policy)| (key("policy", id), policy.json()));
+        let packed = Vec::from_iter(tokens.chain(policies));
+        let mut all = Vec::new();
         all.extend(self.roles.iter().map(|(id, role)| entry("role", id, role)));
         all.extend(self.addresses.all().iter().map(|(id, address)| entry("address", id, address)));
         all.extend(self.configs.iter().map(|(id, config)| entry("config", id, config)));
@@ -364,11 +378,12 @@ impl AclState {
         all.extend(self.queries.iter().map(|query| entry("query", &query.id, query)));
         all.extend(self.roots.iter().map(|(id, root)| entry("authority", id, root)));
         all.extend(self.accounts.iter().map(|(id, account)| entry("acme", id, account)));
-        // There can be very many intentions and pairs (services that were seen to connect), so
-        // both are serialized lazily to save memory.
+        // There can be very many tokens, policies, intentions and pairs (services that were seen
+        // to connect), so these are serialized lazily to save memory.
+        let unpacked = packed.into_iter().map(|(key, json)| (key.to_string(), json.unpack()));
         let rules = self.intentions.shared().map(|rule| entry("intention", &rule.id, &*rule));
         let pairs = self.pairs.stored().map(|(id, record)| entry("pair", &id, &record));
-        all.into_iter().chain(rules).chain(pairs)
+        std::iter::once(switch).chain(unpacked).chain(all).chain(rules).chain(pairs)
     }
 
     /// The prepared queries.

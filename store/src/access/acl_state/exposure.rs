@@ -62,17 +62,18 @@ impl AclState {
     #[doc(hidden)]
     pub fn exposed_tokens(&self, is_secondary: bool, now: u64) -> Vec<&str> {
         let Some(mark) = &self.rekeyed else { return Vec::new() };
-        let is_exposed = |token: &&Token| {
+        let is_exposed = |token: &Token| {
             token.created <= mark.until
                 && (token.is_local || !is_secondary)
                 && token.is_for_programs()
                 && !token.is_expired(now)
         };
-        self.tokens.values().filter(is_exposed).map(|token| token.accessor.as_str()).collect()
+        let exposed = self.tokens.iter().filter(|(_, token)| is_exposed(&token.peek()));
+        exposed.map(|(accessor, _)| accessor.as_str()).collect()
     }
 
     pub(crate) fn tokens(&self) -> impl Iterator<Item = &Token> {
-        self.tokens.values()
+        self.tokens.values().map(|token| &**token)
     }
 
     /// Whether a token could get new secrets. A policy for another datacenter counts, too, because

@@ -123,7 +123,7 @@ impl AclState {
     }
 
     pub(crate) fn rules_of(&self, policy: &str) -> Option<&Rules> {
-        self.policies.get(policy).map(super::StoredPolicy::rules)
+        self.policies.get(policy).map(|policy| policy.rules())
     }
 }
 

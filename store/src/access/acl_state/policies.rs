@@ -2,23 +2,23 @@
 
 use std::sync::OnceLock;
 
+use serde::{Deserialize, Serialize};
+
 use crate::access::{
     records::{MANAGEMENT, Policy},
     rules::{Access, Rules},
 };
 
 /// A policy whose rules are parsed when they are first needed.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(transparent)]
 pub(super) struct StoredPolicy {
     pub(super) record: Policy,
+    #[serde(skip)]
     rules: OnceLock<Rules>,
 }
 
 impl StoredPolicy {
-    pub(super) const fn new(record: Policy) -> Self {
-        Self { record, rules: OnceLock::new() }
-    }
-
     /// A policy that has `rules`, whatever the text in its record says.
     pub(super) fn with_rules(record: Policy, rules: Rules) -> Self {
         Self { record, rules: rules.into() }

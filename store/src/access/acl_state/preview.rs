@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AclState, StoredPolicy, Who};
+use super::{AclState, Stored, StoredPolicy, Who};
 use crate::access::{
     records::{Grants, NodeIdentity, Policy, Role, ServiceIdentity, Token},
     rules::Rules,
@@ -97,8 +97,8 @@ impl AclState {
     /// The accessor IDs of the tokens that depend on the edited record.
     #[doc(hidden)]
     pub fn dependents<'a>(&'a self, edit: &'a AclEdit) -> impl Iterator<Item = &'a str> {
-        let all = self.tokens.values().filter(move |token| self.depends_on(token, edit));
-        all.map(|token| token.accessor.as_str())
+        let all = self.tokens.iter().filter(move |(_, token)| self.depends_on(&token.peek(), edit));
+        all.map(|(accessor, _)| accessor.as_str())
     }
 
     /// The permissions that a token would have after `edit`. `None` if the edit does not concern
@@ -119,7 +119,7 @@ impl AclState {
             (None, EditedKind::Token | EditedKind::AuthMethod) => return Some(Who::default()),
             (None, EditedKind::Role) => drop(after.roles.remove(&edit.id)),
             (None, EditedKind::Policy) => {
-                drop(after.policies.insert(edit.id.clone(), <_>::default()))
+                drop(after.policies.insert(edit.id.clone(), Stored::plain(StoredPolicy::default())))
             }
         }
         // Copy only the policies of this token, because all of them together can be large.
@@ -137,7 +137,10 @@ impl AclState {
     fn update(&self, after: &mut Self, edit: &AclEdit, update: Update) -> Option<()> {
         let read_only = Policy::read_only();
         let policy_id = |name: &str| {
-            Some(self.policies().chain([&read_only]).find(|p| p.name == name)?.id.clone())
+            let stored = self.policies.values().find(|policy| policy.peek().record.name == name);
+            let mut candidates =
+                stored.map(|policy| &policy.record).into_iter().chain([&read_only]);
+            Some(candidates.find(|policy| policy.name == name)?.id.clone())
         };
         let role_id = |name: &str| Some(self.roles().find(|role| role.name == name)?.id.clone());
         let grants = Grants {
@@ -149,8 +152,8 @@ impl AclState {
         match edit.kind {
             EditedKind::Token => {
                 let token = after.tokens.get_mut(&edit.id)?;
-                token.grants = grants;
-                token.roles = resolve(update.roles, role_id)?;
+                let roles = resolve(update.roles, role_id)?;
+                *token = Stored::plain(Token { grants, roles, ..token.peek().into_owned() });
             }
             EditedKind::Role => {
                 after.roles.insert(edit.id.clone(), Role { grants, ..Role::default() });
@@ -159,7 +162,8 @@ impl AclState {
                 let rules = Rules::parse_written(&update.rules.unwrap_or_default()).ok()?;
                 let datacenters = update.datacenters.unwrap_or_default();
                 let policy = Policy { datacenters, ..Policy::default() };
-                after.policies.insert(edit.id.clone(), StoredPolicy::with_rules(policy, rules));
+                let policy = StoredPolicy::with_rules(policy, rules);
+                after.policies.insert(edit.id.clone(), Stored::plain(policy));
             }
             EditedKind::AuthMethod => return None,
         }

@@ -100,7 +100,8 @@ impl AclState {
 
     /// What a host token has beside the host's own policy: other policies, roles and identities.
     pub(crate) fn attached_rules(&self, id: &str) -> Rules {
-        let Some(mut token) = self.tokens.get(id).cloned() else { return Rules::default() };
+        let Some(stored) = self.tokens.get(id) else { return Rules::default() };
+        let mut token = stored.peek().into_owned();
         token.grants.policies.retain(|policy| policy != id);
         self.rights(&token).rules.clone()
     }

@@ -141,3 +141,58 @@ fn a_token_that_was_refused_as_expired_stays_so_after_a_clock_step() {
         acls.clear("dc1");
     }
 }
+
+/// The token and the policy of a host, as agents get them.
+fn host_records(host: u32) -> (String, [(String, Vec<u8>); 2]) {
+    let uuid = |purpose: &str| {
+        let digits = hash(&format!("{purpose}{host}"));
+        [0..8, 8..12, 12..16, 16..20, 20..32].map(|part| &digits[part]).join("-")
+    };
+    let (id, secret) = (uuid("accessor"), uuid("secret"));
+    let token = Token {
+        accessor: id.clone(),
+        hash: hash(&secret),
+        description: format!("Host token of host-{host}"),
+        grants: Grants::only(&id),
+        is_local: true,
+        created: 1_780_000_000_000 + u64::from(host) * 7919,
+        ..Token::default()
+    };
+    let policy = Policy {
+        id: id.clone(),
+        name: format!("host-host-{host}-{id:.8}"),
+        description: format!("What root and the proxy may do on host-{host}"),
+        rules: format!(
+            r#"node "host-{host}" {{ policy = "write" }} agent "host-{host}" {{ policy = "write" }}
+            node_prefix "" {{ policy = "read" }} service_prefix "" {{ policy = "write" }}"#
+        ),
+        ..Policy::default()
+    };
+    let token = (format!("acl/token/{id}"), to_json(&token));
+    (secret, [token, (format!("acl/policy/{id}"), to_json(&policy))])
+}
+
+#[test]
+fn a_replica_keeps_the_records_of_other_hosts_packed_and_loses_nothing() {
+    const HOSTS: u32 = 200;
+    let (mut server, mut replica) = (AclState::new("dc1"), AclState::new("dc1"));
+    let switch = ("acl/switch/".to_owned(), to_json(&DENY_ALL));
+    for (key, value) in (0..HOSTS).flat_map(|host| host_records(host).1).chain([switch]) {
+        server.set(&key, &value);
+        replica.set_lazily(&key, &value);
+    }
+    assert!(replica.entries().eq(server.entries()));
+    let edit = preview::AclEdit { kind: preview::EditedKind::Role, id: "a".into(), record: None };
+    assert_eq!(replica.dependents(&edit).count(), 0);
+
+    let who = replica.who(&host_records(7).0, 0).unwrap();
+    assert!(who.is_host() && who.may(Kind::Node, "host-7", Access::Write));
+    assert!(!who.may(Kind::Node, "host-8", Access::Write));
+
+    let tokens = replica.tokens.values().filter_map(Stored::packed_bytes);
+    let policies = replica.policies.values().filter_map(Stored::packed_bytes);
+    let sizes = Vec::from_iter(tokens.chain(policies));
+    assert_eq!(sizes.len(), 2 * (HOSTS as usize - 1), "only the records in use are unpacked");
+    let per_host = sizes.iter().sum::<usize>() / HOSTS as usize;
+    assert!(per_host < 300, "{per_host} bytes");
+}
