@@ -65,7 +65,7 @@ pub use error::{CommandError, JoinError};
 pub use event::Event;
 pub use identity::{Label, Name, NameError, NodeId, NodeIdError, Version};
 pub use keyring::{KeyFailure, KeySharing, KeyringId, KeyringReport};
-pub use membership::{Knowledge, Local, LocalState, Member, Node, Standing};
+pub use membership::{Knowledge, Local, LocalState, Member, MemberListCopy, Node, Standing};
 pub use merge::{LARGEST_REFUTED_STEP, LARGEST_STEP, Order, compare, is_plausible};
 pub use record::{BUILD_TAG, Claim, Evidence, Pairs, PairsError, Record, Role, State, Statement};
 #[doc(hidden)]

@@ -16,8 +16,8 @@ use core::{
 };
 
 use super::{
-    connection::Stream, head_start::HeadStart, random::Random, spread::Topic, timers::Timers,
-    window::EventKey,
+    MemberListCopy, connection::Stream, head_start::HeadStart, random::Random, spread::Topic,
+    timers::Timers, window::EventKey,
 };
 use crate::{
     cluster::ClusterStamp,
@@ -192,6 +192,8 @@ pub(crate) struct Context {
     pub(super) list_expected_until: Instant,
     /// Set while this node waits for the member list from one server.
     pub(crate) head_start: Option<HeadStart>,
+    /// The member list of an earlier run, until the exchange with that server begins.
+    pub(super) saved_list: Option<MemberListCopy>,
     /// Set if a join was refused because a live member already has this node's ID: the address of
     /// that member.
     pub(super) id_holder: Option<SocketAddr>,
@@ -241,6 +243,7 @@ impl Context {
             streams_opened: 0,
             list_expected_until: Instant::ZERO,
             head_start: None,
+            saved_list: None,
             id_holder: None,
             tokens: 0,
             unsaved: None,

@@ -216,6 +216,7 @@ impl Node {
             Timer::Comeback => self.life.on_comeback_timer(cx, members),
             Timer::Rejoin => self.life.on_rejoin_timer(cx, members),
             Timer::Join(id) => self.exchange.on_join_timer(cx, members, id),
+            Timer::Resume(id) => self.exchange.on_resume_timer(cx, members, id),
             Timer::JoinStorm => {
                 let waiting = self.exchange.on_join_storm_timer(cx);
                 self.resume_joins(waiting);

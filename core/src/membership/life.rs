@@ -94,9 +94,9 @@ impl Life {
         cx.timers.set(Timer::Reconnect, cx.now + cx.config.tuning.reconnect_interval);
         self.arm_reap(cx);
         // A long list from a server takes far fewer verifications than one from a client, so a
-        // server gets a head start.
-        if cx.enforced().is_some()
-            && self.peers.len() == SAVED_PEERS
+        // server gets a head start. A saved list is compared with that of this one server.
+        let is_list_costly = cx.enforced().is_some() && self.peers.len() == SAVED_PEERS;
+        if (is_list_costly || cx.saved_list.is_some())
             && let Some(server) = self.peers.iter().find(|p| p.role.is_server())
         {
             cx.act(Action::Contact(server.addr));
@@ -104,6 +104,7 @@ impl Life {
             cx.timers.set(Timer::Rejoin, cx.now + head_start::POLL_INTERVAL);
             return;
         }
+        cx.saved_list = None;
         self.on_rejoin_timer(cx, members);
     }
 

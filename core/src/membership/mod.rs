@@ -52,6 +52,7 @@ mod window;
 use alloc::sync::Arc;
 
 pub use context::LocalState;
+pub use exchange::MemberListCopy;
 pub use judge::{Knowledge, Standing};
 
 use self::{

@@ -55,6 +55,8 @@ pub(crate) enum Timer {
     Join(JoinId),
     /// Send the member list to the agents that had to wait because many joined at the same time.
     JoinStorm,
+    /// Learn the next members of the saved list that the other side of this stream has confirmed.
+    Resume(StreamId),
     /// A stream has reached its timeout.
     Stream(StreamId),
     /// A stream does not connect: open another one beside it.

@@ -125,7 +125,12 @@ impl Packed {
 
     /// The encoded claim, without tag and length.
     pub fn body(&self) -> &[u8] {
-        &self.message[3..]
+        Self::body_of(&self.message)
+    }
+
+    /// The encoded claim in a copy of [`Self::message`].
+    pub(crate) fn body_of(message: &[u8]) -> &[u8] {
+        message.get(3..).unwrap_or_default()
     }
 
     /// Mutable access to the tags and metadata, so that they can be replaced by shared equal ones.

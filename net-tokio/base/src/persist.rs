@@ -4,8 +4,9 @@
 //!
 //! Files: `node-id` (a UUID as text, as Consul keeps it), two slots `state.0` and `state.1`,
 //! `serf/local.keyring` (the keys, if the agent is encrypted), `catalog` (a copy of all services
-//! and checks, see `base/persist/catalog.rs`), `services.json` and `services.journal` (those of
-//! this agent), and `lock`, held by the running agent.
+//! and checks, see `base/persist/catalog.rs`), `members` (a copy of a large member list),
+//! `services.json` and `services.journal` (the services of this agent), and `lock`, held by the
+//! running agent.
 //!
 //! A save writes the slot that does not hold the newest state: a temporary file, fsync, rename,
 //! fsync of the directory. A load takes the valid slot with the highest sequence number. If the
@@ -28,6 +29,7 @@ pub mod checksum;
 mod cluster;
 mod format;
 mod keyring;
+mod members;
 mod retry;
 mod sealed;
 mod writer;
@@ -47,6 +49,7 @@ use quorate_host::{
 pub use catalog::{CATALOG, load_catalog};
 pub use format::SlotFault;
 pub use keyring::{KEYRING, KeyringFault};
+pub use members::load_member_list;
 pub use retry::{on_thread, write_until_saved};
 pub use sealed::{SealedError, read_sealed, write_sealed};
 pub use writer::Writer;
@@ -61,7 +64,7 @@ const LOCK: &str = "lock";
 /// The files whose read permission is checked at startup: the Raft data, and the files that an
 /// agent would discard as damaged if it could not read them. They are listed by name, because other
 /// programs may share the directory.
-const AGENT_FILES: [&str; 21] = [
+const AGENT_FILES: [&str; 22] = [
     "access.json",
     "acl-tokens.json",
     "allowed-services",
@@ -74,6 +77,7 @@ const AGENT_FILES: [&str; 21] = [
     "first-agent-ca.pem",
     "gossip-credential",
     "history",
+    members::MEMBERS,
     "nomad-services.json",
     "removed",
     "server-addresses",

@@ -17,13 +17,13 @@ use quorate_agent::{
 use quorate_base::{
     clock::{Clock, TokioClock},
     counters::IoCounters,
-    persist::{DataDir, KEYRING, Writer, load_catalog, on_thread, random_id},
+    persist::{DataDir, KEYRING, Writer, load_catalog, load_member_list, on_thread, random_id},
     task::{self, Task},
 };
 use quorate_catalog::view::AgentInfo;
 use quorate_core::{
-    ClusterIdentity, Command, Config, ConfigError, Durable, Instant, Node, NodeId, Tuning,
-    catalog::CatalogCopy, wire::Keyring,
+    ClusterIdentity, Command, Config, ConfigError, Durable, Instant, MemberListCopy, Node, NodeId,
+    Tuning, catalog::CatalogCopy, wire::Keyring,
 };
 use quorate_host::{clock, fs, random, thread::EventLoop};
 use tokio::{
@@ -120,6 +120,7 @@ pub(super) struct StoredState {
     pub(super) durable: Durable,
     cluster: ClusterIdentity,
     catalog: Option<CatalogCopy>,
+    members: Option<MemberListCopy>,
 }
 
 impl StoredState {
@@ -133,7 +134,7 @@ impl StoredState {
             let id = node_id.map_or_else(random_id, Ok)?;
             let durable = Durable::new(id);
             let cluster = ClusterIdentity::default();
-            return Ok(Self { dir: None, durable, cluster, catalog: None });
+            return Ok(Self { dir: None, durable, cluster, catalog: None, members: None });
         };
         let open = move || {
             let (mut dir, durable) = DataDir::open(&path, node_id)?;
@@ -141,7 +142,9 @@ impl StoredState {
                 dir.forget_keys();
             }
             let cluster = dir.load_cluster(&durable);
-            Ok(Self { dir: Some(dir), durable, cluster, catalog: load_catalog(&path) })
+            let catalog = load_catalog(&path);
+            let members = load_member_list(&path);
+            Ok(Self { dir: Some(dir), durable, cluster, catalog, members })
         };
         Ok(on_thread(open).await?)
     }
@@ -230,6 +233,9 @@ impl Pool {
         let mut node = Node::new(own, seed, clock.now())?;
         node.read_records_with(quorate_catalog::record::needs);
         node.restore_cluster(stored.cluster);
+        if let Some(copy) = stored.members {
+            node.restore_member_list(copy);
+        }
         // The first save starts the node, which prefers servers as its contacts if it enforces.
         node.set_verifier(clock.now(), host.and_then(HostKeys::verifier));
         let disk = first_save(&mut node, stored.dir, &clock).await?;

@@ -86,7 +86,7 @@ impl Exchange {
     /// Whether this node is still waiting for the member list from a join of its own.
     pub(super) fn expects_list(&self) -> bool {
         let mut opened = self.sessions.iter().filter(|(id, _)| !id.is_accepted());
-        !self.storm.has_list && opened.any(|(_, s)| matches!(s.kind, Kind::Full | Kind::Referred))
+        !self.storm.has_list && opened.any(|(_, s)| s.kind.yields_list())
     }
 
     /// Ends the gathering of joins. Returns those that get the member list directly from this node.

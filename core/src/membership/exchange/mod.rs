@@ -2,20 +2,26 @@
 //!
 //! A node with an empty list gets the complete one. Otherwise both sides exchange only the
 //! differences. `joins` tracks this node's own joins. `held` delays incoming joins whose name or ID
-//! is taken. `join_storm` handles thousands of simultaneous incoming joins.
+//! is taken. `join_storm` handles thousands of simultaneous incoming joins. `resume` spares a
+//! restarted node the members that it has saved.
 
 mod difference;
 mod held;
 mod join_storm;
 mod joins;
+mod resume;
 mod vouch;
 
 use alloc::{boxed::Box, collections::BTreeMap, sync::Arc, vec::Vec};
 use core::{net::SocketAddr, time::Duration};
 
+pub use resume::MemberListCopy;
 pub(crate) use vouch::seal;
 
-use self::{difference::Difference, held::holder_of, join_storm::JoinStorm, joins::Joins};
+use self::{
+    difference::Difference, held::holder_of, join_storm::JoinStorm, joins::Joins,
+    resume::Resumption,
+};
 use super::{
     budget::ComparisonBudget,
     connection::{Owner, Stream},
@@ -92,6 +98,10 @@ enum Kind {
     Referred,
     /// This node opened the stream to exchange differences.
     Differences(Box<Difference>),
+    /// This node has restarted, and compares the list that it has saved.
+    Resumed(Box<Resumption>),
+    /// That comparison has shown that most members have changed. A full exchange follows.
+    Outdated,
     /// The other side opened the stream to exchange differences.
     Serve,
     /// A join under the name or the ID of `holder`, which is being probed.
@@ -99,6 +109,13 @@ enum Kind {
     /// An incoming join that waits for the member list: until this node has collected a burst of
     /// simultaneous joins, or until it has received the list itself.
     Waiting(Box<Hello>),
+}
+
+impl Kind {
+    /// Whether the side that has opened the stream gets the whole member list.
+    const fn yields_list(&self) -> bool {
+        matches!(self, Self::Full | Self::Referred | Self::Resumed(_))
+    }
 }
 
 #[derive(Debug)]
@@ -163,7 +180,11 @@ impl Exchange {
         let alone = members.live_ids().is_empty();
         self.storm.has_list &= !alone;
         let full = alone || cx.config.tuning.digest_quiet.is_zero();
-        let kind = if full { Kind::Full } else { Kind::Differences(Box::default()) };
+        let kind = match cx.saved_list.take_if(|_| join.is_none()) {
+            Some(saved) => Kind::Resumed(Box::new(Resumption::new(saved))),
+            None if full => Kind::Full,
+            None => Kind::Differences(Box::default()),
+        };
         self.open(cx, to, Session { join, spread: !alone, ..Session::of(kind) });
     }
 
@@ -214,6 +235,9 @@ impl Exchange {
         match self.sessions.get(&id) {
             Some(Session { kind: Kind::Full, .. }) => (Purpose::Join, all_claims(members)),
             Some(Session { kind: Kind::Referred, .. }) => (Purpose::Referred, all_claims(members)),
+            Some(Session { kind: Kind::Resumed(resumption), .. }) => {
+                (Purpose::Merge, alloc::vec![resumption.buckets(members)])
+            }
             Some(Session { join: None, .. }) => {
                 (Purpose::Sync, alloc::vec![difference::buckets(members)])
             }
@@ -299,8 +323,7 @@ impl Exchange {
     ) -> Result<bool, JoinError> {
         let Some(s) = self.sessions.get_mut(&id) else { return Err(JoinError::NotQuorate) };
         let is_sealed = cx.valid_seal(&m).is_some();
-        let is_entering = !id.is_accepted()
-            && (s.join.is_some() || matches!(s.kind, Kind::Full | Kind::Referred));
+        let is_entering = !id.is_accepted() && (s.join.is_some() || s.kind.yields_list());
         match (&mut s.kind, m) {
             (_, Message::Welcome(Welcome { record })) if !id.is_accepted() => {
                 if record.id == members.my_id() {
@@ -346,11 +369,22 @@ impl Exchange {
                 let say = d.on_summaries(members, &theirs);
                 vouch::say(cx, members, id, &say);
             }
+            (Kind::Resumed(r), Message::Mismatch(m)) if !r.is_compared => r.on_mismatch(&m),
+            (Kind::Resumed(r), Message::Summaries(theirs)) if !r.is_compared => {
+                r.on_summaries(cx, id, &theirs);
+                if r.is_outdated() {
+                    s.kind = Kind::Outdated;
+                    return Ok(true);
+                }
+            }
             (Kind::Full, Message::Refer(to)) if !id.is_accepted() => {
                 s.kind = Kind::ReferredTo(to);
                 return Ok(true);
             }
-            (Kind::Full | Kind::Referred | Kind::Differences(_), Message::Done(())) => {
+            (
+                Kind::Full | Kind::Referred | Kind::Resumed(_) | Kind::Differences(_),
+                Message::Done(()),
+            ) => {
                 // A join that has brought no valid member must fail, or nobody would repeat it.
                 if s.join.is_some() && cx.enforced().is_some() && members.live_ids().is_empty() {
                     return Err(JoinError::Unavailable);
@@ -377,6 +411,10 @@ impl Exchange {
         if let Some(opened_at) = s.opened_at {
             cx.stats.measure(Measurement::Exchange(cx.now.since(opened_at)));
         }
+        if matches!(s.kind, Kind::Outdated) {
+            self.open(cx, addr, Session { kind: Kind::Full, ..s });
+            return false;
+        }
         cx.head_start.take_if(|start| start.server == addr);
         if let Kind::ReferredTo(to) = s.kind {
             self.open(cx, to, Session { kind: Kind::Referred, ..s });
@@ -386,7 +424,7 @@ impl Exchange {
             cx.count(Counter::Syncs);
         }
         if complete && !id.is_accepted() {
-            self.storm.has_list |= matches!(s.kind, Kind::Full | Kind::Referred);
+            self.storm.has_list |= s.kind.yields_list();
             cx.list_expected_until = Instant::ZERO;
         }
         // After a machine was cloned, two agents have one node ID and each refuses the other. Only

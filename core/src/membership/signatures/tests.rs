@@ -306,6 +306,61 @@ fn a_restarted_node_gets_the_list_only_from_a_server_that_has_begun_to_answer() 
     assert_eq!(w.alive(1), 3);
 }
 
+/// Starts host 1 again, with a saved member list.
+fn resume_with(w: &mut World, list: MemberListCopy, verifier: Verifier) {
+    let durable = w.hosts[1].node.cx.durable.clone();
+    let mut node = Node::new(Config { durable, ..config(1) }, [9; 32], w.now).unwrap();
+    node.set_signer(w.now, Some(signer(1))).unwrap();
+    node.set_verifier(w.now, Some(verifier));
+    node.restore_member_list(list);
+    w.hosts[1].node = node;
+    w.hosts[1].process = Process::Running;
+    w.drain();
+    w.run(ms(10));
+}
+
+#[test]
+fn a_saved_member_is_checked_against_the_verifier_of_the_new_run() {
+    let same = Verifier::new(authority().public(), true);
+    let revoking = Verifier { revoked: [3].into(), ..same.clone() };
+    let foreign = Verifier::new(SecretKey::from_seed([7; 32]).public(), true);
+    for (verifier, listed) in
+        [(same, [true, true]), (revoking, [true, false]), (foreign, [false; 2])]
+    {
+        let mut w = enforcing();
+        let list = w.hosts[1].node.member_list_copy();
+        w.kill(1);
+        resume_with(&mut w, list, verifier);
+        assert_eq!([2, 3].map(|i| w.state(1, i).is_some()), listed);
+    }
+}
+
+#[test]
+fn a_node_whose_saved_list_is_mostly_outdated_joins_instead() {
+    for (changed, exchanges) in [(&[2][..], 1), (&[0, 2, 3], 2)] {
+        let mut w = enforcing();
+        let list = w.hosts[1].node.member_list_copy();
+        w.kill(1);
+        changed.iter().for_each(|i| w.act(*i, Action::Raise));
+        w.run(secs(1));
+        resume_with(&mut w, list, Verifier::new(authority().public(), true));
+        assert_eq!(w.hosts[1].node.stats().activity.exchanges_opened, exchanges);
+        for i in [0, 2, 3] {
+            assert_eq!(w.member(1, i).unwrap().record.version, w.own(i).version);
+        }
+    }
+}
+
+#[test]
+fn a_saved_list_that_no_server_confirms_lists_nobody() {
+    let mut w = enforcing();
+    let list = w.hosts[1].node.member_list_copy();
+    (0..4).for_each(|i| w.kill(i));
+    resume_with(&mut w, list, Verifier::new(authority().public(), true));
+    w.run(secs(2));
+    assert_eq!(w.events(1, |e| matches!(e, Event::Alive { .. })), 0);
+}
+
 #[test]
 fn a_failure_spreads_without_the_signed_record() {
     let mut w = enforcing();

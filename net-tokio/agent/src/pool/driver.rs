@@ -228,6 +228,7 @@ impl<N: Net, C: Clock> Driver<N, C> {
             if let Disk::Writer(writer) = &mut self.disk {
                 writer.save_catalog(now, self.node.catalog(), has_shared);
                 more |= writer.is_copying_catalog();
+                writer.save_member_list(now, &self.node);
             }
             self.log_local_state();
             self.replies.send_all();
@@ -652,7 +653,8 @@ impl<N: Net, C: Clock> Driver<N, C> {
         let Self { node, disk, streams, requests, jobs, udp, .. } = self;
         drop((requests, jobs, udp));
         let disk = async {
-            if let Disk::Writer(writer) = disk {
+            if let Disk::Writer(mut writer) = disk {
+                writer.save_last_member_list(&node);
                 writer.finish(FINISH_TIMEOUT, Some(node.catalog())).await;
             }
         };

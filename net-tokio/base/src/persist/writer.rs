@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{Backoff, ClusterIdentity, Instant, Persist, PersistToken, catalog::Catalog};
+use quorate_core::{
+    Backoff, ClusterIdentity, Instant, Node, Persist, PersistToken, catalog::Catalog,
+};
 use quorate_host::sync::Lock as _;
 use tokio::{
     sync::{mpsc, watch},
@@ -14,7 +16,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{DataDir, PersistError, catalog::CatalogFile, retry::on_thread};
+use super::{
+    DataDir, PersistError, catalog::CatalogFile, members::MemberListFile, retry::on_thread,
+};
 use crate::{limit::LogLimit, task};
 
 /// The pause after a failed save.
@@ -28,6 +32,7 @@ pub struct Writer {
     done: mpsc::Receiver<PersistToken>,
     task: JoinHandle<()>,
     catalog: CatalogFile,
+    members: MemberListFile,
 }
 
 impl Writer {
@@ -37,10 +42,11 @@ impl Writer {
         let (done_tx, done) = mpsc::channel(16);
         let path = dir.path().to_owned();
         let dir = Arc::new(Mutex::new(dir));
+        let members = MemberListFile::new(path.clone(), Arc::clone(&dir));
         let catalog = CatalogFile::new(path, Arc::clone(&dir));
         let (cluster, clusters) = watch::channel(ClusterIdentity::default());
         let task = task::spawn(run(dir, queued, clusters, done_tx));
-        Self { queue, cluster, done, task, catalog }
+        Self { queue, cluster, done, task, catalog, members }
     }
 
     /// Saves the identity of the cluster with the next state, if it has changed.
@@ -65,6 +71,16 @@ impl Writer {
         self.catalog.save(now, catalog);
     }
 
+    /// Saves a copy of a large member list in the background, if it has changed and a save is due.
+    pub fn save_member_list(&mut self, now: Instant, node: &Node) {
+        self.members.save_if_due(now, node);
+    }
+
+    /// Like [`Self::save_member_list`], but without delay. [`Self::finish`] waits for the write.
+    pub fn save_last_member_list(&mut self, node: &Node) {
+        self.members.save(node);
+    }
+
     /// Whether [`Self::save_catalog`] has begun to copy a large catalog, and should be called again
     /// without delay.
     pub const fn is_copying_catalog(&self) -> bool {
@@ -83,13 +99,17 @@ impl Writer {
 
     /// Saves the queued state and the catalog, waiting at most `limit`, and unlocks the directory.
     pub async fn finish(self, limit: Duration, catalog: Option<&Catalog>) {
-        let Self { queue, mut done, mut task, catalog: file, .. } = self;
+        let Self { queue, mut done, mut task, catalog: file, members, .. } = self;
         drop(queue);
         let drained = async {
             while done.recv().await.is_some() {}
             (&mut task).await
         };
-        let (state, ()) = tokio::join!(timeout(limit, drained), file.finish(limit, catalog));
+        let (state, (), ()) = tokio::join!(
+            timeout(limit, drained),
+            file.finish(limit, catalog),
+            members.finish(limit)
+        );
         if state.is_err() {
             tracing::error!("the last state could not be saved in time");
             task.abort();

@@ -1,8 +1,8 @@
-//! The member list after a restart of all agents, after a partition, and at its limit.
+//! The member list after a restart of one or all agents, after a partition, and at its limit.
 
 use std::sync::Arc;
 
-use quorate_core::{Command, Pairs, Role, State, catalog::CatalogCopy};
+use quorate_core::{Command, Counter, Pairs, Role, State, catalog::CatalogCopy};
 
 use super::{
     are_alive, have_records,
@@ -50,6 +50,51 @@ pub(super) fn remember(p: &mut Pool) -> Checked {
         Some(n) => prune(p, n, gone),
         None => Ok(()),
     }
+}
+
+/// Checks that a restarted agent fetches only the members that have changed, and that its saved
+/// list brings back no member that was removed meanwhile.
+pub(super) fn resume(p: &mut Pool) -> Checked {
+    let (n, via) = p.pair();
+    let pad = |byte: &str| Pairs::new([("pad", byte.repeat(400))]).map_err(|e| e.to_string());
+    let server = p.add()?;
+    p.hosts[server].config.role = Role::Server { port: 8300, expect: 0, bootstrap: false };
+    enter(p, server, via, JOIN)?;
+    let mut padded = Vec::new();
+    for _ in 0..16 {
+        let member = p.add()?;
+        p.hosts[member].config.meta = pad("a")?;
+        enter(p, member, via, JOIN)?;
+        padded.push(member);
+    }
+    settle(p)?;
+    let (changed, gone) = (padded[0], padded[1]);
+    let list = p.node(n)?.member_list_copy();
+    let catalog = p.node(n)?.catalog().copy();
+    p.kill(n);
+    p.kill(gone);
+    p.within(DETECTION, |p| p.lists(gone, Some(State::Failed)))?;
+    prune(p, server, gone)?;
+    let meta = pad("b")?;
+    p.order(changed, Command::SetMeta(meta.clone()))?;
+    let new = p.add()?;
+    enter(p, new, server, JOIN)?;
+    p.wait(DETECTION);
+
+    p.hosts[n].member_list = list;
+    p.start(n, catalog)?;
+    p.within(2 * JOIN, |p| {
+        let node = p.node(n)?;
+        ensure!(node.member(p.id(gone)).is_none(), "a removed member is listed again");
+        ensure_eq!(node.members().count(), p.others(n).len(), "the number of members");
+        let has_change = node.member(p.id(changed)).is_some_and(|m| m.record.meta == meta);
+        ensure!(has_change, "n{n} has the old record of n{changed}");
+        Ok(())
+    })?;
+    let fetched = p.node(n)?.stats().get(Counter::StreamBytesIn);
+    let whole = p.node(n)?.member_list_bytes() as u64;
+    ensure!(fetched < whole / 2, "it has fetched {fetched} bytes, and the list has {whole}");
+    Ok(())
 }
 
 /// Checks that an agent that was cut off learns who has joined, changed and gone meanwhile, and

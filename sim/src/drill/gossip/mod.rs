@@ -78,6 +78,7 @@ pub(super) fn run(mut draws: Draws) -> Result<Report, Violation> {
         drills.push(("join-storm", members::crowd));
     } else {
         drills.extend((0..DRILLS_PER_RUN).map(|_| choose(&mut draws, &DRILLS)));
+        drills.push(("saved-members", lists::resume));
     }
     let tuning = Tuning {
         reconnect_timeout: Duration::from_millis(FAILED_KEPT),

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use quorate_core::{
     ClusterIdentity, Command, CommandError, CommandOutcome, Config, Durable, Event, Instant,
-    JoinError, Label, Limits, Name, Node, NodeId, Pairs, Persist, Role, State, StreamAction,
-    StreamError, StreamEvent, StreamId, Tuning,
+    JoinError, Label, Limits, MemberListCopy, Name, Node, NodeId, Pairs, Persist, Role, State,
+    StreamAction, StreamError, StreamEvent, StreamId, Tuning,
     catalog::{Body, CatalogCopy, Entry, RecordKey, SharedRecord},
 };
 
@@ -46,6 +46,8 @@ pub(super) struct PoolHost {
     pub(super) config: Config,
     /// The cluster identity that the node has persisted.
     cluster: ClusterIdentity,
+    /// The saved member list that the next start gets.
+    pub(super) member_list: MemberListCopy,
     /// A copy of the catalog, built from the changes that `node` has emitted, as in a real agent.
     pub(super) index: Records,
     pub(super) events: Vec<Event>,
@@ -135,6 +137,7 @@ impl Pool {
             node,
             config,
             cluster,
+            member_list: MemberListCopy::default(),
             index,
             events,
             cost,
@@ -156,6 +159,7 @@ impl Pool {
             node.pack_records_from(0);
         }
         node.restore_catalog(copy);
+        node.restore_member_list(std::mem::take(&mut self.hosts[n].member_list));
         self.hosts[n].node = Some(Box::new(node));
         self.hosts[n].index = Records::new();
         let own = self.model.iter().filter(|((owner, _), _)| *owner == self.id(n));
