@@ -51,10 +51,8 @@ use tokio::{
 };
 
 use crate::{
-    catalog::published::Published,
-    federation::replication::Replication,
-    leader::{LeaderClient, jitter},
-    samples::Samples,
+    catalog::published::Published, federation::replication::Replication, leader::LeaderClient,
+    samples::Samples, server_links::jitter,
 };
 use deletions::Deletions;
 use traffic::Traffic;
@@ -603,6 +601,7 @@ impl AclResolver {
         }
         tokio::join!(
             self.ask_leader(dir.as_deref()),
+            self.leader.servers.keep_standby(),
             self.ask_for_dns(),
             self.report(),
             self.report_pairs(),

@@ -24,10 +24,9 @@ use tokio::time::sleep;
 use crate::{
     acl::AclResolver,
     catalog::history::{Change, History, Key, STEP, Span, What, now},
-    leader::jitter,
     own_host::OwnHost,
     rpc::message::{Request, Response},
-    server_links::ServerLinks,
+    server_links::{ServerLinks, jitter},
 };
 
 /// Time between two syncs of this agent's history with the leader's. Jitter can double it.

@@ -45,7 +45,6 @@ use crate::{
 };
 
 pub use reads::Read;
-pub(crate) use reconnect::jitter;
 
 /// Sends requests to the Raft leader, and retries them until they have an outcome. Every agent has
 /// one.

@@ -26,3 +26,6 @@ pub mod raw;
 pub(crate) mod remote;
 mod requests;
 pub(crate) mod stream;
+
+#[doc(hidden)]
+pub use remote::IMAGINED_MEMBERS;

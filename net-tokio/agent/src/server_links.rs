@@ -3,9 +3,11 @@
 //!
 //! - `detour` chooses another server to forward requests if this agent cannot reach the leader.
 //! - `diagnosis` explains why no leader answers.
+//! - `standby` keeps a client of a large cluster connected to a follower, for the next election.
 
 mod detour;
 mod diagnosis;
+mod standby;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -20,6 +22,7 @@ use quorate_catalog::{
     view::{Status, View},
 };
 use quorate_core::NodeId;
+use quorate_host::random;
 use store::{
     client::{Delivery, KnownLeader, LEADER_POLL_INTERVAL, LEADER_TIMEOUT},
     server::Response,
@@ -36,6 +39,7 @@ use crate::{
     rpc::{keys::Keys, message, remote::Links, stream::STREAMS_SINCE},
 };
 use detour::Detour;
+use standby::Standby;
 
 /// This agent's ways to the servers of its datacenter.
 pub(crate) struct ServerLinks {
@@ -46,11 +50,13 @@ pub(crate) struct ServerLinks {
     /// Remembers why the leader could not be reached.
     pub(crate) history: Arc<History>,
     detour: Mutex<Option<Detour>>,
+    standby: Mutex<Option<Standby>>,
 }
 
 impl ServerLinks {
     pub(crate) fn new(links: Links, local: Arc<LocalServer>, history: Arc<History>) -> Self {
-        Self { view: Arc::clone(&links.view), links, local, history, detour: Mutex::default() }
+        let view = Arc::clone(&links.view);
+        Self { view, links, local, history, detour: Mutex::default(), standby: Mutex::default() }
     }
 
     /// The current keys for traffic between agents.
@@ -151,6 +157,11 @@ impl ServerLinks {
             sleep(LEADER_POLL_INTERVAL).await;
         }
     }
+}
+
+/// A random time below `max`.
+pub(crate) fn jitter(max: Duration) -> Duration {
+    max * (random::u32().unwrap_or_default() % 1000) / 1000
 }
 
 /// The live servers besides this agent.

@@ -16,6 +16,8 @@ use crate::{
 };
 
 pub(crate) const CONFIG_FILE: &str = "/etc/quorate.d/quorate.json";
+/// An agent on a host with this file paces its connections as in a cluster of 10,000 hosts.
+pub(crate) const LARGE_CLUSTER_FILE: &str = "/etc/large-cluster";
 /// The file with the `init` or `join` command that a host repeats at boot until it is set up. The
 /// next two files are inputs of that command.
 pub(crate) const SETUP_FILE: &str = "/etc/setup";

@@ -36,13 +36,14 @@ use std::{
     time::Duration,
 };
 
+use quorate_agent::rpc::IMAGINED_MEMBERS;
 use quorate_host::{fs, net::TcpListener};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     checks::{Checks, Outcome},
     client::Client,
-    cluster::{self, CONFIG_FILE, DB_PORT, SETUP_FILE},
+    cluster::{self, CONFIG_FILE, DB_PORT, LARGE_CLUSTER_FILE, SETUP_FILE},
     conditions::{Conditions, HostState},
     consul::Consul,
     disk::Disk,
@@ -602,6 +603,9 @@ impl Program {
                     process.enter();
                     if words[0] == "agent" {
                         set_up(&process).await;
+                    }
+                    if fs::exists(LARGE_CLUSTER_FILE) {
+                        IMAGINED_MEMBERS.get().store(10_000, Relaxed);
                     }
                     quorate::serve(&words).await;
                     process.has_exited.store(true, Relaxed);

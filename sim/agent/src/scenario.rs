@@ -19,7 +19,7 @@ const SPARE_HOSTS: usize = 2;
 /// The latest time of a step.
 const MAX_SECONDS: u64 = 3600;
 /// Number of drills. The seeds below it begin with each of them once.
-pub const DRILL_COUNT: usize = 49;
+pub const DRILL_COUNT: usize = 50;
 /// The faults that the step `aim` can inject at the leader, each with its numeric argument.
 pub(crate) const LEADER_FAULTS: [(Kind, i64); 14] = [
     (Kind::Crash, 0),

@@ -3,21 +3,18 @@
 //! Every agent keeps a blocking query for its replica of the ACLs at the leader. If all of them
 //! connected at once, the requests of clients would wait behind thousands of TLS handshakes. So
 //! that query waits for a random time, unless another request opens the connection first.
+//!
+//! A client with a standby connection (see `server_links`) needs no handshake, and does not wait.
 
 use quorate_core::NodeId;
-use quorate_host::random;
 use store::{server::Request, state::Query};
 use tokio::time::{Duration, Instant, sleep_until};
 
 use super::LeaderClient;
+use crate::server_links::jitter;
 
 /// Time between checks of whether the leader has changed, or the connection has opened.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A random time below `max`.
-pub(crate) fn jitter(max: Duration) -> Duration {
-    max * (random::u32().unwrap_or_default() % 1000) / 1000
-}
 
 /// Whether a request is the blocking query that replicates ACLs. An agent's first ACL query does
 /// not block, so it is never delayed.

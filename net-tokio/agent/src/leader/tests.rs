@@ -140,6 +140,54 @@ fn in_a_large_cluster_only_queries_for_acls_wait_before_they_connect() {
     });
 }
 
+/// Starts client 1 among the servers 2, 3 and 4 and this many other clients, and lets it run until
+/// it has opened all connections that it wants. Server 2 leads.
+async fn settled_client(rig: &Rig, others: u128) -> Agent {
+    rig.set((1..=others).map(|n| {
+        let id = NodeId::from_bytes(n.to_be_bytes());
+        let record = Record::of_client(id, Name::new(format!("other{n}")).unwrap(), port(9));
+        Member::new(Arc::new(record), Status::Alive)
+    }));
+    let agent = client_of_three(rig);
+    let leader = Arc::clone(agent.leader());
+    tokio::spawn(async move { leader.servers.keep_standby().await });
+    sleep(secs(60)).await;
+    agent
+}
+
+#[test]
+fn only_a_client_of_a_large_cluster_keeps_a_connection_to_a_follower() {
+    for (others, connections) in [(400, 0), (600, 1)] {
+        simulate(async |rig| {
+            let _servers = [2, 3, 4].map(answering);
+            let _agent = settled_client(&rig, others).await;
+            assert_eq!(rig.dials(3) + rig.dials(4), connections);
+        });
+    }
+}
+
+#[test]
+fn a_request_reaches_a_new_leader_through_the_standby_or_else_directly() {
+    for has_standby_failed in [false, true] {
+        simulate(async |rig| {
+            let _old = answering(2);
+            let standby = answering(3);
+            let agent = settled_client(&rig, 600).await;
+            while !agent.server_links().links.is_open(id(3)) {
+                sleep(secs(1)).await;
+            }
+            let new = answering(4);
+            if has_standby_failed {
+                rig.set([just(Status::Failed, server(3))]);
+            }
+            rig.lead(4, 2);
+            assert_eq!(read(agent.leader(), ReadOptions::default()).await, Ok(()));
+            let asked = [standby.requests().len(), new.requests().len()];
+            assert_eq!(asked, if has_standby_failed { [0, 1] } else { [1, 0] });
+        });
+    }
+}
+
 #[test]
 fn a_server_asks_the_leader_of_its_raft_if_that_is_newer_and_alive() {
     simulate(async |rig| {

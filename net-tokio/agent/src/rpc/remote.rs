@@ -5,7 +5,10 @@ use std::{
     future::poll_fn,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -14,7 +17,7 @@ use quorate_base::task;
 use quorate_catalog::view::{Member, Status, View};
 use quorate_certificates::issuer::Application;
 use quorate_core::NodeId;
-use quorate_host::{net::TcpStream, sync::Lock as _};
+use quorate_host::{net::TcpStream, process::ProcessLocal, sync::Lock as _};
 use store::{server, versions::SENDERS};
 use tokio::{
     runtime::Handle,
@@ -42,6 +45,11 @@ const ROUTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CERTIFICATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of requests queued for sending on one connection.
 const MAX_QUEUED_REQUESTS: usize = 1024;
+
+/// Number of members that an agent adds to the real ones when it paces its connections. Only the
+/// simulator sets it, before the agent starts, because it cannot run a cluster of that size.
+#[doc(hidden)]
+pub static IMAGINED_MEMBERS: ProcessLocal<AtomicUsize> = ProcessLocal::new();
 
 /// The two ends of a connection to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -121,6 +129,7 @@ pub(crate) struct Links {
     /// The event loop that runs the connections for requests, whichever task opens them. Otherwise
     /// the DNS server's event loop could end up decoding the responses for all HTTP clients.
     event_loop: Option<Handle>,
+    imagined_members: usize,
 }
 
 impl Links {
@@ -131,6 +140,7 @@ impl Links {
             open: Arc::default(),
             opening: Arc::default(),
             event_loop: Handle::try_current().ok(),
+            imagined_members: IMAGINED_MEMBERS.get().load(Ordering::Relaxed),
         }
     }
 
@@ -288,7 +298,7 @@ impl Links {
 
     /// The time in which a new leader can accept a connection from every member.
     pub(crate) fn handshake_time(&self) -> Duration {
-        let members = self.view.load().count(Status::Alive);
+        let members = self.view.load().count(Status::Alive) + self.imagined_members;
         HANDSHAKE_TIME_PER_MEMBER * u32::try_from(members).unwrap_or(u32::MAX)
     }
 

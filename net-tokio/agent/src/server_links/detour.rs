@@ -2,6 +2,8 @@
 //!
 //! After a failure, an agent tries the servers in turn, and then the leader again. It returns to
 //! the direct connection as soon as that opens. A request is forwarded only once.
+//!
+//! In a large cluster, the way to a new leader begins as a detour, too: see `standby`.
 
 use quorate_base::task;
 use quorate_core::NodeId;
@@ -27,8 +29,13 @@ impl ServerLinks {
     pub(crate) fn via(&self, leader: NodeId) -> Option<NodeId> {
         let mut detour = self.detour.locked();
         let ended = detour.take_if(|d| d.leader != leader || self.links.is_open(leader));
-        if let Some(ended) = ended.filter(|ended| ended.via != leader) {
+        if let Some(ended) = ended.filter(|d| d.via != leader && !self.is_standby(d.via)) {
             self.links.replace(ended.via, Duration::ZERO);
+        }
+        if let Some(via) = self.standby_for_new(leader) {
+            // `keep_standby` connects to the leader in this round or the next. A probe would come
+            // from all clients at once, because a change of the ACLs wakes all of them.
+            *detour = Some(Detour { leader, via, next_probe: Instant::now() + 2 * self.round() });
         }
         let detour = detour.as_mut()?;
         if detour.next_probe <= Instant::now() {

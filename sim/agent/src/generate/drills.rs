@@ -28,6 +28,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
         31 => (1, &["mesh", "acl"]),
         36 => (1, &["mesh", "invite"]),
         39 => (3, &["wan", "tls"]),
+        49 => (3, &["acl"]),
         40 | 46 => (3, &["invite"]),
         _ => (1, &[]),
     }
@@ -37,7 +38,7 @@ const fn needs(drill: usize) -> (usize, &'static [&'static str]) {
 const fn clients(drill: usize) -> usize {
     match drill {
         41 | 43..=45 | 47 => 2,
-        42 | 46 => 3,
+        42 | 46 | 49 => 3,
         _ => 1,
     }
 }

@@ -160,6 +160,7 @@ mod rates;
 mod secrets;
 mod serverless;
 mod servers;
+mod standby;
 mod state;
 mod tools;
 
@@ -229,6 +230,7 @@ const DRILLS: [Drill; DRILL_COUNT] = [
     ("false-failures", dishonest::accuse),
     ("oldest-instance", oldest::agree),
     ("rate-limit", rates::limit_writes),
+    ("standby", standby::fail_over),
 ];
 
 impl World {

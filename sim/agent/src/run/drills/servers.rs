@@ -107,7 +107,7 @@ pub(super) fn grow(w: &mut World, host: usize) -> Checked {
 }
 
 /// The servers to whose server port an agent has a connection.
-fn connected_servers(w: &World, host: usize) -> BTreeSet<usize> {
+pub(super) fn connected_servers(w: &World, host: usize) -> BTreeSet<usize> {
     let network = lock(&w.network);
     let all = network.connections.values().map(|connection| &connection.ends);
     let open = all.filter(|[own, other]| {
