@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use quorate_agent::{
     catalog::published::Published,
-    enrollment::{self, Contact, EnrollmentConfig, Invitation},
+    enrollment::{self, EnrollmentConfig},
     handle::{AgentHandle, HandleConfig},
     pool::node::NodeHandle,
     rpc::keys::{Keys, ServerTls},
@@ -37,23 +37,22 @@ use quorate_host::clock::now_ms;
 use rcgen::PublicKeyData as _;
 use store::{
     access::{AclState, Caller},
-    manage::HostRequest,
-    state::{Answer, Behavior, Command, Key, Query, Session, SessionId},
+    state::{Answer, Behavior, Command, Key, Query, Session},
 };
 use tempfile::TempDir;
 use tokio::{
-    task::{JoinHandle, JoinSet, yield_now},
+    task::yield_now,
     time::{sleep, timeout},
 };
 
 use crate::{
-    POLL_INTERVAL, Result, Settings,
+    POLL_INTERVAL, Result, Settings, for_each,
     gossip::{self, Members, PREFIX},
+    hosts::{token, uuid},
     until,
 };
 
-const CONCURRENT_REQUESTS: usize = 64;
-/// The session TTL of `quorate lock`, which renews its session after half of this time.
+/// The session TTL of a lock in Consul's Go client, which renews it after half of this time.
 const SESSION_TTL: Duration = Duration::from_secs(15);
 /// The mean time between two requests by which a client agent compares its history of catalog
 /// changes with the leader's.
@@ -76,14 +75,6 @@ fn count(is_done: bool) {
     FAILURES.fetch_add(usize::from(!is_done), Ordering::Relaxed);
 }
 
-fn uuid(host: u32, purpose: &str) -> SessionId {
-    SessionId::from_random(gossip::bytes((host, purpose)))
-}
-
-fn token(host: u32) -> String {
-    uuid(host, "token").to_string()
-}
-
 /// A host's offset within `interval`, which spreads the periodic work of all hosts evenly.
 fn phase(host: u32, interval: Duration) -> Duration {
     interval.mul_f64(gossip::hash((host, interval)) as f64 / u64::MAX as f64)
@@ -94,10 +85,9 @@ pub(crate) struct Clients {
     members: Arc<Members>,
     /// The directory with the one certificate that all simulated clients share.
     dir: TempDir,
-    /// The client agent of this process's one real gossip node. It enrolls the simulated clients,
-    /// and fetches the history of catalog changes that they share.
+    /// The client agent of this process's one real gossip node. It fetches the certificate, the
+    /// ACLs and the history of catalog changes that the simulated clients share.
     own: AgentHandle,
-    history: Option<JoinHandle<()>>,
     all: Vec<AgentHandle>,
 }
 
@@ -120,7 +110,7 @@ fn agent(
     let domain = node.info.domain.clone();
     let keys = Keys::new(Some(ServerTls { certificates, domain, issuer: None, is_enrolled: true }));
     keys.set(Some(&Keyring::new(settings.key.clone())));
-    keys.set_host_token(&dns.clone().unwrap_or_else(|| token(settings.hosts.start)));
+    keys.set_host_token(&dns.clone().unwrap_or_else(|| gossip::view_token(settings.process)));
     let tokens = AgentTokens { dns, ..AgentTokens::default() };
     let access = AccessConfig { tokens, ..AccessConfig::default() };
     let config = HandleConfig { access, keys, ..HandleConfig::default() };
@@ -136,21 +126,6 @@ async fn certify(agent: &AgentHandle) -> Result<String> {
     Ok(key.serialize_pem() + &signed)
 }
 
-/// Runs `job` for each host, at most `CONCURRENT_REQUESTS` at a time.
-async fn for_each<F>(hosts: impl Iterator<Item = u32>, job: impl Fn(u32) -> F) -> Result
-where
-    F: Future<Output = Result> + Send + 'static,
-{
-    let mut running = JoinSet::new();
-    for host in hosts {
-        if running.len() >= CONCURRENT_REQUESTS {
-            running.join_next().await.transpose()?.transpose()?;
-        }
-        running.spawn(job(host));
-    }
-    running.join_all().await.into_iter().collect()
-}
-
 impl Clients {
     pub(crate) async fn new(settings: Settings, members: &Arc<Members>) -> Result<Self> {
         let members = Arc::clone(members);
@@ -159,38 +134,24 @@ impl Clients {
             || agent(&settings, dir.path(), members.node.clone(), members.published.clone(), None);
         std::fs::write(dir.path().join(ISSUED), certify(&own()?).await?)?;
         let own = own()?;
-        Ok(Self { settings, members, dir, own, history: None, all: Vec::new() })
+        Ok(Self { settings, members, dir, own, all: Vec::new() })
     }
 
-    /// Registers the token of each simulated host with the leader.
-    pub(crate) async fn enroll(&mut self, invitation: &Invitation) -> Result {
-        let store = Arc::clone(self.own.store());
-        self.history = Some(tokio::spawn(async move {
-            // The history of catalog changes is fetched from the leader in finished periods of
-            // `STEP` seconds. Wait for this period to end, so that it includes the members that
-            // just joined.
-            sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
-            drop(timeout(HISTORY_TIME, store.follow_history()).await);
-        }));
-        let contact = Arc::new(Contact::find(invitation).await?);
-        let enroll = |host| {
-            let node = gossip::name(host);
-            let token = token(host);
-            let invitation = Some(invitation.secret());
-            let host = HostRequest { node, token, invitation, ..HostRequest::default() };
-            let contact = Arc::clone(&contact);
-            async move {
-                contact.enroll(&host).await?;
-                Result::Ok(())
-            }
-        };
-        for_each(self.settings.hosts.clone(), enroll).await?;
-        // Request a service certificate now: the first one creates the CA, which would otherwise
-        // change every client's ACL replica during the measurement.
+    /// Requests a service certificate. The first one creates the CA, which would otherwise change
+    /// every client's ACL replica during the measurement.
+    pub(crate) async fn create_service_ca(&self) -> Result {
         let store = self.own.store();
-        let caller = Caller::new(&token(self.settings.hosts.start));
+        let caller = Caller::new(&gossip::view_token(self.settings.process));
         store.leaves.get(store, ("web", ""), &caller).await?;
         Ok(())
+    }
+
+    /// Fetches the history of catalog changes that all clients share. The leader sends it in
+    /// finished periods of `STEP` seconds, so this waits for the end of the period in which the
+    /// members have joined.
+    async fn fetch_history(&self) {
+        sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
+        drop(timeout(HISTORY_TIME, self.own.store().follow_history()).await);
     }
 
     /// Starts the clients, as if they had just been restarted with their data.
@@ -214,7 +175,7 @@ impl Clients {
         let of = |host: u32| self.all[(host - hosts.start) as usize].clone();
         for_each(hosts.clone(), |host| start(of(host), host, host % 100 < *session_percent))
             .await?;
-        self.history.take().ok_or("the clients are not enrolled")?.await?;
+        self.fetch_history().await;
         for host in hosts.clone() {
             let store = Arc::clone(of(host).store());
             tokio::spawn(async move {
@@ -353,7 +314,7 @@ where
     });
 }
 
-/// A session like that of `quorate lock`.
+/// A session like that of a lock in Consul's Go client.
 fn session(agent: &AgentHandle, host: u32) -> Option<Session> {
     let mut session = Session {
         id: uuid(host, "session"),

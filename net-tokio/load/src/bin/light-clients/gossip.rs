@@ -3,7 +3,7 @@
 //! agents. One real gossip node keeps the member list and catalog for all clients.
 
 use std::{
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
     hash::{DefaultHasher, Hash, Hasher},
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -23,9 +23,10 @@ use quorate_catalog::view::{AgentInfo, Member, Status, View};
 use quorate_core::{
     Claim, Config, Durable, Evidence, Label, Name, Node, NodeId, PROTOCOL_VERSIONS, Record,
     Statement, Version,
+    signed::{Signer, Verifier},
     wire::{
-        self, Ack, Encryptor, Envelope, FrameReader, Hello, Key, Keyring, Message, Purpose, Sender,
-        StreamCipher,
+        self, Ack, Brief, Encryptor, Envelope, FrameReader, Hello, Key, Keyring, Message, Purpose,
+        Sender, StreamCipher,
     },
 };
 use quorate_host::{clock::since_epoch, net::DatagramSocket, sync::Lock as _, thread::event_loop};
@@ -36,7 +37,11 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{Result, Settings, until};
+use crate::{
+    Result, Settings,
+    hosts::{Enroller, uuid},
+    until,
+};
 
 /// The names of the simulated members begin with this.
 pub(crate) const PREFIX: &str = "light-";
@@ -46,7 +51,10 @@ const FIRST_PORT: u16 = 9301;
 const VERSION: Version = Version { generation: 1, incarnation: 0 };
 /// Time in which gossip spreads an update to all of 10,000 members, as measured in the simulator.
 const DISSEMINATION: Duration = Duration::from_millis(20);
-const CLAIMS_PER_DATAGRAM: usize = 16;
+/// As many signed claims as fit.
+const CLAIMS_PER_DATAGRAM: usize = 3;
+/// Time between two such datagrams, in which an agent verifies their signatures.
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(4);
 
 pub(crate) fn hash(of: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
@@ -65,6 +73,23 @@ pub(crate) fn id(host: u32) -> NodeId {
 
 pub(crate) fn name(host: u32) -> String {
     format!("{PREFIX}{host}")
+}
+
+/// The host token of the one real gossip node of a process.
+pub(crate) fn view_token(process: u8) -> String {
+    uuid(process.into(), "view").to_string()
+}
+
+fn encode(message: &Message) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    wire::append_message(message, &mut bytes);
+    bytes
+}
+
+fn encode_brief(brief: Brief) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    brief.append(&mut bytes);
+    bytes
 }
 
 pub(crate) fn is_light(member: &Member) -> bool {
@@ -89,16 +114,16 @@ pub(crate) struct Members {
     socket: DatagramSocket,
     envelope: Mutex<Envelope>,
     /// The gossip addresses of the real agents.
-    agents: Mutex<Vec<SocketAddr>>,
+    agents: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// The updates already passed on, so that none is broadcast twice.
     known: Mutex<HashSet<Vec<u8>>>,
 }
 
 /// Starts the one real gossip node of this process, whose member list all simulated clients share.
-fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
+fn start_node(process: u8, keys: Keyring, signer: Signer) -> Result<(NodeHandle, Published)> {
     let addr = ([10, 0, 1, process], 8301).into();
-    let name = Name::new(format!("view-{process}"))?;
-    let own = Record::of_client(NodeId::from_random(bytes(("view", process))), name, addr);
+    let terms = &signer.credential.terms;
+    let own = Record::of_client(terms.id, terms.name.clone(), addr);
     let info = info(&own);
     let clock = TokioClock::new();
     let label = Label::new("dc1")?;
@@ -116,6 +141,8 @@ fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
         limits: Arc::default(),
     };
     let mut node = Node::new(config, [process; 32], clock.now())?;
+    node.set_verifier(clock.now(), Some(Verifier::new(signer.authority, true)));
+    node.set_signer(clock.now(), Some(signer))?;
     let publisher = Publisher::new(&mut node, label, since_epoch());
     let published = publisher.published().clone();
     let (handle, requests) = NodeHandle::new(info, published.clone());
@@ -141,14 +168,16 @@ fn start_node(process: u8, keys: Keyring) -> Result<(NodeHandle, Published)> {
 }
 
 impl Members {
-    pub(crate) async fn join(settings: &Settings) -> Result<Arc<Self>> {
+    pub(crate) async fn join(settings: &Settings, enroller: &Enroller) -> Result<Arc<Self>> {
         let process = settings.process;
         let hosts = settings.hosts.clone();
         let key = settings.key.clone();
+        let id = NodeId::from_random(bytes(("view", process)));
+        let signer = enroller.enroll(format!("view-{process}"), id, view_token(process)).await?;
         let start = async move {
             let ring = Keyring::new(key.clone());
             let port = FIRST_PORT + u16::from(process);
-            let (node, published) = start_node(process, ring.clone())?;
+            let (node, published) = start_node(process, ring.clone(), signer)?;
             let encryptor = Encryptor::new(ring, bytes(("salt", process)), 1);
             let envelope = Envelope::new(node.info.label.clone(), Some(encryptor)).into();
             let any = SocketAddr::from(([0; 4], port));
@@ -174,37 +203,46 @@ impl Members {
         Record { version: VERSION, protocol: PROTOCOL_VERSIONS, ..record }
     }
 
-    /// Gossips to all real agents that this process's simulated members are alive.
-    pub(crate) async fn announce(&self) {
+    /// Gossips to all real agents that this process's simulated members are alive. An agent that is
+    /// busy verifying drops datagrams, so this repeats the members that have not come back.
+    pub(crate) async fn announce(&self, signers: &[(u32, Signer)]) {
         let view = self.node.view();
-        let real = view.members().filter(|m| !is_light(m)).map(|m| m.record.addr);
+        let real = view.members().filter(|m| !is_light(m)).map(|m| (m.record.id, m.record.addr));
         *self.agents.locked() = real.collect();
-        let alive = |host| {
-            Message::Claim(Claim { record: self.record(host).into(), statement: Statement::Alive })
+        let alive = |(host, signer): &(u32, Signer)| {
+            let record = signer.sign_record(&self.record(*host)).into();
+            (id(*host), encode(&Message::Claim(Claim { record, statement: Statement::Alive })))
         };
-        let claims: Vec<_> = self.hosts.clone().map(alive).collect();
-        for some in claims.chunks(CLAIMS_PER_DATAGRAM) {
-            self.broadcast(some).await;
-            sleep(Duration::from_millis(1)).await;
+        let mut claims = Vec::from_iter(signers.iter().map(alive));
+        while !claims.is_empty() {
+            for some in claims.chunks(CLAIMS_PER_DATAGRAM) {
+                let messages = Vec::from_iter(some.iter().flat_map(|(_, claim)| claim).copied());
+                self.broadcast(&messages).await;
+                sleep(ANNOUNCEMENT_INTERVAL).await;
+            }
+            sleep(Duration::from_secs(1)).await;
+            let view = self.node.view();
+            claims.retain(|(id, _)| view.member(*id).is_none());
         }
     }
 
-    async fn send(&self, from: IpAddr, to: SocketAddr, messages: &[Message]) {
+    /// Sends encoded messages in one datagram.
+    async fn send(&self, from: IpAddr, to: SocketAddr, messages: &[u8]) {
         let mut bytes = Vec::new();
         {
             let mut envelope = self.envelope.locked();
             envelope.begin(&mut bytes);
-            messages.iter().for_each(|message| wire::append_message(message, &mut bytes));
+            bytes.extend_from_slice(messages);
             envelope.finish(&mut bytes);
         }
         // Ignore a send error, because gossip tolerates lost datagrams.
         let _ = self.socket.send(&bytes, to, Some(from)).await;
     }
 
-    async fn broadcast(&self, messages: &[Message]) {
+    async fn broadcast(&self, messages: &[u8]) {
         let from = self.record(self.hosts.start).addr;
         let agents = self.agents.locked().clone();
-        for agent in agents {
+        for agent in agents.into_values() {
             self.send(from.ip(), agent, messages).await;
         }
     }
@@ -222,25 +260,29 @@ impl Members {
                     // anti-entropy exchange.
                     (Message::Ping(ping), Some(to)) => {
                         let ack = Ack { cookie: ping.cookie, version: VERSION, root: ping.root };
-                        self.send(to, got.from, &[Message::Ack(ack)]).await;
+                        self.send(to, got.from, &encode(&Message::Ack(ack))).await;
                     }
                     (Message::Claim(claim), _)
                         if claim.record.name.as_str().starts_with(PREFIX) => {}
-                    (Message::Claim(_) | Message::Records(_), _) => self.pass_on(message),
+                    (Message::Claim(_) | Message::Records(_), _) => self.pass_on(encode(&message)),
                     _ => {}
+                }
+            }
+            let briefs = wire::bodies(&body).flatten().filter(|(tag, _)| *tag == Brief::TAG);
+            for brief in briefs.flat_map(|(_, body)| Brief::decode(body)) {
+                if self.agents.locked().contains_key(&brief.id) {
+                    self.pass_on(encode_brief(brief));
                 }
             }
         }
     }
 
-    fn pass_on(self: &Arc<Self>, update: Message) {
+    fn pass_on(self: &Arc<Self>, update: Vec<u8>) {
         let members = Arc::clone(self);
-        let mut bytes = Vec::new();
-        wire::append_message(&update, &mut bytes);
-        if self.known.locked().insert(bytes) {
+        if self.known.locked().insert(update.clone()) {
             tokio::spawn(async move {
                 sleep(DISSEMINATION).await;
-                members.broadcast(&[update]).await;
+                members.broadcast(&update).await;
             });
         }
     }
@@ -311,7 +353,8 @@ impl Members {
         if refused.is_some_and(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
             let statement =
                 Statement::Suspect { by, evidence: Evidence::Refused, confirmations: 1 };
-            self.broadcast(&[Message::Claim(Claim { record, statement })]).await;
+            // The view has the record without its signature, which a brief claim does not need.
+            self.broadcast(&encode_brief(Brief::of(&Claim { record, statement }))).await;
         }
     }
 }
