@@ -60,6 +60,8 @@
 //! - `rate-limit`: A caller above `write_rate` gets the burst and the rate. Its other writes get
 //!   status 429 at once, and have no effect. A modest caller and session renewals still get
 //!   through, and `permissive` refuses nothing.
+//! - `standby`: Clients that pace their connections as in a cluster of 10,000 hosts refuse a token
+//!   0.5 s after a new leader has deleted it. They return to a direct connection within 41 s.
 //! - `renewal-time`: A session renewal without an answer is repeated on a new connection after 2 s.
 //! - `registration-acl`: To register a service, a token needs permissions for everything that the
 //!   registration refers to, and no further permissions.

@@ -14,6 +14,8 @@
 //! - `leave`: A member's services go when it leaves, and no sooner.
 //! - `reap`: A failed member's services go when it is reaped, and no sooner.
 //! - `rejoin`: A restarted agent tries its saved peers every 2 s, until `reconnect_timeout`.
+//! - `saved-members`: A restarted agent fetches only the members that have changed, and its saved
+//!   list brings back no member that was removed meanwhile.
 //! - `anti-entropy`: A member gets the changes that it has missed, and streams carry only what is
 //!   new.
 //! - `shared-record`: Any agent can change and remove external nodes. An agent that was offline

@@ -151,7 +151,8 @@ impl Clients {
     /// members have joined.
     async fn fetch_history(&self) {
         sleep(Duration::from_millis(STEP * 1000 - now_ms() % (STEP * 1000))).await;
-        drop(timeout(HISTORY_TIME, self.own.store().follow_history()).await);
+        let store = Arc::clone(self.own.store());
+        drop(timeout(HISTORY_TIME, store.follow_history()).await);
     }
 
     /// Starts the clients, as if they had just been restarted with their data.

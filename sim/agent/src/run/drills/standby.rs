@@ -57,7 +57,7 @@ pub(super) fn fail_over(w: &mut World, _: usize) -> Checked {
 
 fn delete_token_after(w: &mut World, old_leader: usize, fault: fn(&mut World, usize)) -> Checked {
     let survivor = (old_leader + 1) % w.scenario.servers;
-    let [accessor, secret] = create_token(w, survivor, r#"agent_prefix "" { policy = "read" }"#)?;
+    let [accessor, secret] = create_token(w, survivor, r#"agent_prefix "n" { policy = "read" }"#)?;
     let all_answer = |w: &mut World, due: u16| {
         for client in w.scenario.servers..w.scenario.primary() {
             let status = w.send((client, &secret), "GET /v1/agent/self", "")?.status;
