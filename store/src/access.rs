@@ -42,7 +42,7 @@ pub use acl_state::{AclState, Denied, PERMISSION_DENIED, Who};
 #[doc(hidden)]
 pub use bindings::Room;
 pub use caller::{Caller, NOBODY};
-pub use records::{Switch, is_uuid, scrape_key};
+pub use records::{Switch, is_uuid, same_secret, scrape_key};
 pub use rules::{Access, Kind, Rules, Whole};
 pub(crate) use rules::{NamedRule, quoted};
 pub use seen::{Need, Seen};

@@ -1,5 +1,6 @@
 //! Tests of ACLs: what each token may do on every HTTP route, also while all servers are down.
 
+mod advisories;
 mod audit;
 mod expiry;
 mod leader;

@@ -17,30 +17,36 @@ use crate::{
 };
 
 const SOON: Duration = Duration::from_secs(60);
-const REGISTER: &str = "/v1/agent/service/register";
-const CHECK: &str = "/v1/agent/check/register";
-const CATALOG: &str = "/v1/catalog/register";
+pub(super) const REGISTER: &str = "/v1/agent/service/register";
+pub(super) const CHECK: &str = "/v1/agent/check/register";
+pub(super) const CATALOG: &str = "/v1/catalog/register";
 /// ACL rules that grant write access to all services except `db` and `api.web`.
 const ALL_BUT_DB: &str = r#"service_prefix "" { policy = "write" intentions = "write" }
     service "db" { policy = "deny" } service "api.web" { policy = "deny" }"#;
 
-fn server(lab: &Lab, name: &str, policy: &str) -> Spec {
+pub(super) fn server(lab: &Lab, name: &str, policy: &str) -> Spec {
     let tokens = format!("tokens {{ initial_management = \"{MANAGEMENT}\" }}");
     let acl = format!("-hcl=acl {{ enabled = true default_policy = \"{policy}\" {tokens} }}");
     lab.agent(name, "127.0.0.11").server().arg(acl)
 }
 
-fn put(agent: &Agent, token: &str, path: &str, body: &Value) -> (u16, String) {
+pub(super) fn put(agent: &Agent, token: &str, path: &str, body: &Value) -> (u16, String) {
     ask(agent, token, "PUT", path, &body.to_string())
 }
 
-fn done(agent: &Agent, token: &str, path: &str, body: &Value) {
+pub(super) fn done(agent: &Agent, token: &str, path: &str, body: &Value) {
     let (status, why) = put(agent, token, path, body);
     assert_eq!(status, 200, "{path} {body}: {why}");
 }
 
 /// Asserts that the request is refused because the token lacks `permission` on `name`.
-fn lacks(agent: &Agent, token: &str, path: &str, body: &Value, (permission, name): (&str, &str)) {
+pub(super) fn lacks(
+    agent: &Agent,
+    token: &str,
+    path: &str,
+    body: &Value,
+    (permission, name): (&str, &str),
+) {
     let (status, why) = put(agent, token, path, body);
     let why = why.replace('\\', "");
     assert!(why.contains(&format!("'{permission}' on \"{name}\"")), "{path} {body}: {why}");
@@ -49,7 +55,7 @@ fn lacks(agent: &Agent, token: &str, path: &str, body: &Value, (permission, name
 
 /// Starts a server and registers several services, among them `db`. Returns the server and the
 /// secret of a token with the rules `ALL_BUT_DB`.
-fn with_db(lab: &Lab) -> (Agent, String) {
+pub(super) fn with_db(lab: &Lab) -> (Agent, String) {
     let agent = server(lab, "one", "deny").start();
     let (secret, _) = token(&agent, "others", ALL_BUT_DB);
     let connect = json!({ "SidecarService": {}, "User": "root", "Unit": "postgresql.service" });
@@ -66,7 +72,7 @@ fn with_db(lab: &Lab) -> (Agent, String) {
     (agent, secret)
 }
 
-const DB: (&str, &str) = ("service:write", "db");
+pub(super) const DB: (&str, &str) = ("service:write", "db");
 
 #[test]
 fn no_field_of_a_service_reaches_another_one() {

@@ -448,7 +448,7 @@ fn lists_of_keys_and_sessions_say_that_something_is_missing() {
     }
     let lists = ["kv export", "kv get -recurse b/", "kv get -keys", "intention list"];
     for line in lists.into_iter().chain(["history db", "rtt n11 n12", "catalog nodes"]) {
-        for (token, notes) in [(&*reader, 1), ("", 1), (MANAGEMENT, 0)] {
+        for (token, notes) in [(&*reader, 1), ("", 1), ("anonymous", 1), (MANAGEMENT, 0)] {
             let line = format!("{line} -token={token}");
             let out = server.run(&Vec::from_iter(line.split(' ')));
             assert_eq!(out.stderr.matches("hide entries").count(), notes, "{line}: {out:?}");

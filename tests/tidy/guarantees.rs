@@ -1,5 +1,5 @@
 //! Checks that each guarantee in tests/guarantees.txt names a check that exists, and that the
-//! simulator's doc comments describe its invariants.
+//! simulator's doc comments describe its invariants. tests/advisories.txt has the same format.
 
 use std::{collections::BTreeSet, fs};
 
@@ -66,13 +66,14 @@ impl Repository {
     }
 
     /// Returns an error message for each mistake in a text in the format of tests/guarantees.txt.
-    fn findings(&self, text: &str) -> Vec<String> {
+    /// Each entry below a group needs one of the fields in `evidence`.
+    fn findings(&self, text: &str, evidence: &[&str]) -> Vec<String> {
         let mut findings = Vec::new();
         let entries = entries(text);
         for (position, Entry { line, is_group, fields }) in entries.iter().enumerate() {
-            let required = if *is_group { "page" } else { "check" };
-            if !fields.iter().any(|(name, _)| *name == required) {
-                findings.push(format!("{line}: it names no {required}"));
+            let required = if *is_group { &["page"] } else { evidence };
+            if !fields.iter().any(|(name, _)| required.contains(name)) {
+                findings.push(format!("{line}: it names no {}", required[0]));
             }
             let has_guarantees = entries.get(position + 1).is_some_and(|next| !next.is_group);
             if *is_group && !has_guarantees {
@@ -83,6 +84,7 @@ impl Repository {
                     (true, "page") | (false, "see") => has_page(value),
                     (false, "check") => self.has_check(value),
                     (false, "time" | "limit") => true,
+                    (false, _) if evidence.contains(name) => true,
                     _ => {
                         findings.push(format!("{line}: `{name}` is not allowed here"));
                         continue;
@@ -145,10 +147,22 @@ fn listed_invariants(source: &Source) -> Vec<&str> {
 fn each_guarantee_has_a_check() {
     let text = fs::read_to_string(root().join("tests/guarantees.txt")).expect("the guarantees");
     assert!(entries(&text).len() > 400, "the guarantees were not found");
-    let findings = Repository::read().findings(&text);
+    let findings = Repository::read().findings(&text, &["check"]);
     assert!(
         findings.is_empty(),
         "at these lines of tests/guarantees.txt:\n{}",
+        findings.join("\n")
+    );
+}
+
+#[test]
+fn each_advisory_has_a_check_or_a_reason() {
+    let text = fs::read_to_string(root().join("tests/advisories.txt")).expect("the advisories");
+    assert!(entries(&text).len() > 40, "the advisories were not found");
+    let findings = Repository::read().findings(&text, &["check", "absent"]);
+    assert!(
+        findings.is_empty(),
+        "at these lines of tests/advisories.txt:\n{}",
         findings.join("\n")
     );
 }
@@ -190,11 +204,12 @@ fn mistakes_in_the_guarantees_are_found() {
         // `root` exists, but is a helper function and not a test.
         ("check: tests/tidy/mod.rs::root", 1),
         ("time: 1 s", 1),
+        ("absent: only an advisory may have this instead of a check", 2),
         ("check: lost-write, chek: lost-write, page: README.md", 2),
         ("check: lost-write, see: NOTHING.md, see: README.md#nothing, see: docs", 3),
     ] {
         let text = format!("{group}A guarantee.\n  {}\n", fields.replace(", ", "\n  "));
-        assert_eq!(repository.findings(&text).len(), count, "{fields}");
+        assert_eq!(repository.findings(&text, &["check"]).len(), count, "{fields}");
     }
     let guarantee = "A guarantee.\n  check: lost-write\n";
     for (text, finding) in [
@@ -202,6 +217,6 @@ fn mistakes_in_the_guarantees_are_found() {
         (format!("[A]\n  page: NOTHING.md\n{guarantee}"), "1: NOTHING.md does not exist"),
         (format!("{group}{group}{guarantee}"), "1: the group has no guarantees"),
     ] {
-        assert_eq!(repository.findings(&text), [finding]);
+        assert_eq!(repository.findings(&text, &["check"]), [finding]);
     }
 }

@@ -3,6 +3,7 @@
 
 use hyper::Method;
 use serde_json::{Value, json};
+use store::access::NOBODY;
 
 use super::{http::Client, request::READ_TIMEOUT};
 use crate::{
@@ -60,7 +61,7 @@ pub(super) async fn warn_if_hidden(p: &Parsed, client: &Client, listed: Listed<'
     };
     if warn_if_filtered(client) {
         return true;
-    } else if !client.token().is_empty() {
+    } else if !["", NOBODY].contains(&client.token()) {
         return false;
     }
     let path = p.with_query("/v1/quorate/permissions", &[]);

@@ -39,7 +39,7 @@ use quorate_host::{
     thread::spawn_blocking,
 };
 use store::{
-    access::{AclReplica, AclState, Caller, NOBODY, Seen, Who, is_uuid},
+    access::{AclReplica, AclState, Caller, NOBODY, Seen, Who, is_uuid, same_secret},
     client::{ACL_POLL_INTERVAL, ReadOptions, next_acl_query},
     manage::ops::{OwnToken, ReadOwnToken, ReportNeeds},
     prepared::{NotPrepared, Prepared},
@@ -149,7 +149,8 @@ store::shows!(AclResolver {});
 impl AclResolver {
     /// Whether this is `acl.tokens.agent_recovery`, which no server knows.
     pub fn is_recovery(&self, secret: &str) -> bool {
-        !secret.is_empty() && self.tokens().recovery.as_deref() == Some(secret)
+        let is_given = |recovery: &str| same_secret(recovery, secret);
+        !secret.is_empty() && self.tokens().recovery.as_deref().is_some_and(is_given)
     }
 
     /// Creates a resolver with an empty copy of the ACLs. [`Self::follow`] loads the saved one.

@@ -323,8 +323,9 @@ impl Api {
                 reply = Box::pin(self.dispatch(route, &again)).await?;
             }
         }
-        // As in Consul, a caller without a token is not told that ACLs have hidden results.
-        reply.is_filtered &= self.is_for_watches || !caller.secret().is_empty();
+        // As in Consul, a caller without a token is not told that ACLs have hidden results. The
+        // anonymous token counts as none, because everybody knows its secret.
+        reply.is_filtered &= self.is_for_watches || !["", NOBODY].contains(&caller.secret());
         if !route.has(Flag::Failover) || !query.has(blocking::FALLBACK_PARAMETER) {
             return Ok(reply);
         }

@@ -32,6 +32,7 @@ use store::{
     access::{Access, AclState, Caller, Denied, Kind, Who},
     addresses::NETWORK,
     names,
+    text::reader::is_empty,
 };
 
 /// The beginning of the names of the auth methods with which Nomad logs in.
@@ -229,11 +230,26 @@ impl<'a> Ownership<'a> {
         self.change_instance(id)?;
         let proxy = record.extra("Proxy").unwrap_or_default();
         text(&proxy["DestinationServiceID"]).map_or(Ok(()), |id| self.change_instance(id))?;
+        self.configure_envoy(id, &proxy)?;
         // In DNS, `TAG.NAME` hides a service with that dotted name, so the caller needs write
         // permission on the hidden service.
         let tagged = record.tags.iter().map(|tag| format!("{tag}.{}", record.name));
         let mut hidden = tagged.filter(|name| self.view.services.listing(name).is_some());
         hidden.try_for_each(|name| self.who.check(Kind::Service, &name, Access::Write))
+    }
+
+    /// Requires `mesh:write` for raw Envoy configuration, unless the instance `id` has the same
+    /// already. With it, Envoy runs any script, and reads and writes the files of its user.
+    fn configure_envoy(&self, id: &str, proxy: &Value) -> Result<(), Denied> {
+        let wanted = raw_envoy_settings(proxy);
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let old_proxy = self.instance(id).and_then(|old| old.extra("Proxy")).unwrap_or_default();
+        if wanted == raw_envoy_settings(&old_proxy) {
+            return Ok(());
+        }
+        wanted.iter().try_for_each(|(name, _)| self.who.check_proxy_setting(name))
     }
 
     /// Fails if the caller may not give this ID to a check of the instance `owner`. An ID needs
@@ -442,6 +458,20 @@ fn overriding<'a>(wanted: &'a Programs, theirs: &Programs) -> Option<(&'a str, &
 
 fn text(value: &Value) -> Option<&str> {
     value.as_str().filter(|text| !text.is_empty())
+}
+
+/// The settings in a proxy's `Config` that go into Envoy's configuration as they are, such as
+/// `envoy_tracing_json`. Consul's `connect envoy` may read the registration too. It ignores the
+/// case of names, also beyond ASCII, and accepts a list of objects, so these forms count as well.
+fn raw_envoy_settings(proxy: &Value) -> Vec<(&String, &Value)> {
+    let config = &proxy["Config"];
+    let objects = config.as_array().map_or(std::slice::from_ref(config), Vec::as_slice);
+    let settings = objects.iter().filter_map(Value::as_object).flatten();
+    let is_raw = |name: &str| {
+        let name = name.to_uppercase();
+        name.starts_with("ENVOY") && name.contains("JSON")
+    };
+    settings.filter(|(name, value)| is_raw(name) && !is_empty(value)).collect()
 }
 
 /// The Unix user and systemd unit in an instance's `Connect` block. The user becomes a UID if this

@@ -721,6 +721,17 @@ impl Who {
             None => self.check_whole(Whole::Operator, Access::Write),
         }
     }
+
+    /// Checks `mesh:write` for a registration whose proxy has the setting `name`. The error names
+    /// that setting, because other registrations do not need this permission.
+    #[doc(hidden)]
+    pub fn check_proxy_setting(&self, name: &str) -> Result<(), Denied> {
+        self.check_mesh_write().map_err(|_| {
+            let right = format!("permission 'mesh:write' for the proxy setting {name:?}");
+            let has_deny = self.rights.rules.mesh == Some(Access::Deny);
+            self.denied(right, "mesh = \"write\"".into(), has_deny)
+        })
+    }
 }
 
 #[cfg(test)]

@@ -220,6 +220,13 @@ pub(crate) fn hash(secret: &str) -> String {
     hex(&Sha256::digest(secret))
 }
 
+/// Whether two secrets are equal. It compares their hashes, so that its duration does not reveal
+/// how much of a guess is right.
+#[doc(hidden)]
+pub fn same_secret(one: &str, other: &str) -> bool {
+    Sha256::digest(one) == Sha256::digest(other)
+}
+
 /// The key with which an agent proves to another one that it has a token's secret. It does not
 /// follow from the hash of that secret, which every agent has.
 #[doc(hidden)]

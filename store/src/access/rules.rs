@@ -191,12 +191,13 @@ impl Rules {
     /// # Errors
     /// Fails if the text is neither HCL nor JSON, or contains an invalid rule.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
-        Self::from_entries(top_level(text)?)
+        Self::from_entries(top_level(text)?, |_, later| later)
     }
 
     /// Parses a policy as Consul's community edition does: blocks for namespaces and partitions
-    /// have no effect, and if a rule such as `acl` is repeated, the last value wins. Unlike in
-    /// Consul, an earlier `deny` stays in force, and an empty value changes nothing.
+    /// have no effect, and if a rule such as `acl`, or the `policy` in a block, is repeated, the
+    /// last value wins. Unlike in Consul, an earlier `deny` stays in force, and an empty value
+    /// changes nothing.
     ///
     /// # Errors
     /// Fails if the text is neither HCL nor JSON, or contains an invalid rule.
@@ -216,7 +217,10 @@ impl Rules {
             }
         }
         entries.extend(unnamed.into_values());
-        Self::from_entries(entries)
+        Self::from_entries(entries, |earlier, later| match earlier {
+            Some(Access::Deny) => Access::Deny,
+            _ => later,
+        })
     }
 
     /// Formats the rules as HCL, from which [`Rules::parse`] reads the same rules back.
@@ -226,7 +230,7 @@ impl Rules {
         self.named().map(|rule| rule.line()).chain(unnamed).collect()
     }
 
-    fn from_entries(entries: Vec<Entry>) -> Result<Self, SyntaxError> {
+    fn from_entries(entries: Vec<Entry>, choose: Choice) -> Result<Self, SyntaxError> {
         let mut rules = Self::default();
         for Entry { key, at, value } in entries {
             let key = key.to_ascii_lowercase();
@@ -257,7 +261,7 @@ impl Rules {
                 return error(at, what);
             };
             for item in named(&key, at, value)? {
-                let (access, intentions) = of_item(&key, &item)?;
+                let (access, intentions) = of_item(&key, &item, choose)?;
                 let mut add = |kind, name, access| {
                     strengthen(rules.items.entry((kind, is_prefix)).or_default(), name, access);
                 };
@@ -451,16 +455,21 @@ fn named(key: &str, at: usize, value: Tree) -> Result<Vec<Entry>, SyntaxError> {
     }
 }
 
+/// Chooses the access level of a field in a block, from its earlier value, if the block repeats the
+/// field, and its later one.
+type Choice = fn(Option<Access>, Access) -> Access;
+
 /// Parses the body of a named rule. Returns its `policy`, and its access level for intentions.
-fn of_item(kind: &str, item: &Entry) -> Result<(Access, Access), SyntaxError> {
+fn of_item(kind: &str, item: &Entry, choose: Choice) -> Result<(Access, Access), SyntaxError> {
     let mut found = None;
     let mut intentions = None;
     for Entry { key, at, value } in named(kind, item.at, item.value.clone())? {
-        match key.to_ascii_lowercase().as_str() {
-            "policy" => found = Some(access(kind, at, value.single())?),
-            "intention" | "intentions" => intentions = Some(access(kind, at, value.single())?),
+        let field = match key.to_ascii_lowercase().as_str() {
+            "policy" => &mut found,
+            "intention" | "intentions" => &mut intentions,
             _ => return error(at, format!("'{key}' is no part of a rule; use policy")),
-        }
+        };
+        *field = Some(choose(*field, access(kind, at, value.single())?));
     }
     let Some(found) = found else {
         return error(item.at, format!("the rule for {kind} \"{}\" has no policy", item.key));

@@ -11,7 +11,7 @@ use std::{
 
 use quorate_core::catalog::MAX_GRANTS;
 use quorate_host::sync::Lock as _;
-use store::access::{Access, Caller, Kind, Room, Who};
+use store::access::{Access, Caller, Kind, Room, Who, same_secret};
 use tokio::time::{Instant, timeout};
 
 use super::{has_leader, install};
@@ -116,7 +116,8 @@ pub fn reserve_grants(
 /// must not leave the service with neither. The caller's permissions must have been checked.
 pub async fn request_grants(handle: &AgentHandle, caller: &Caller, service: &ServiceDefinition) {
     let host = &handle.own_host();
-    if handle.info.role.is_server() || host.token.get().is_none_or(|own| own == caller.secret()) {
+    let is_callers = |own: &String| same_secret(own, caller.secret());
+    if handle.info.role.is_server() || host.token.get().is_none_or(is_callers) {
         return;
     }
     let names = needed_names(service);
