@@ -58,7 +58,12 @@ impl ServerLinks {
         }
         let able = view.live_servers().filter(|m| m.record.protocol.1 >= FORWARDING);
         let others = able.map(|m| m.record.id).filter(|id| ![leader, view.local_id].contains(id));
-        let next = others.filter(|id| Some(*id) > failed).min();
+        let mut next = others.filter(|id| Some(*id) > failed).min();
+        // When the leader dies, all clients get here before gossip tells them. They must not all
+        // connect to the other follower, whose time the election needs.
+        if let Some(standby) = self.spare_for(leader) {
+            next = if failed.is_none() { Some(standby) } else { None };
+        }
         *detour =
             next.map(|via| Detour { leader, via, next_probe: Instant::now() + PROBE_INTERVAL });
     }

@@ -9,7 +9,7 @@ use quorate_catalog::view::Member;
 use quorate_core::NodeId;
 use quorate_host::{random, sync::Lock as _};
 use store::versions::SENDERS;
-use tokio::time::{Duration, sleep};
+use tokio::time::{Duration, Instant, sleep};
 
 use super::{ServerLinks, jitter};
 
@@ -17,6 +17,8 @@ use super::{ServerLinks, jitter};
 const MIN_HANDSHAKE_TIME: Duration = Duration::from_millis(250);
 /// The shortest round. In each round, a client opens at most one connection, at a random time.
 const MIN_ROUND: Duration = Duration::from_secs(10);
+/// Time in which gossip reports a crashed leader as failed, with a margin.
+const DETECTION_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Standby {
@@ -24,6 +26,8 @@ pub(super) struct Standby {
     server: NodeId,
     /// The last leader that this agent has known. Only the change to another one starts a detour.
     leader: NodeId,
+    /// When a request to the leader has first failed since the last round that found it connected.
+    leader_lost_at: Option<Instant>,
 }
 
 impl ServerLinks {
@@ -59,7 +63,7 @@ impl ServerLinks {
         }
         let Some(server) = self.choose_standby(leader) else { return };
         if self.links.is_open(server) || self.links.open(server).await.is_some() {
-            *self.standby.locked() = Some(Standby { server, leader });
+            *self.standby.locked() = Some(Standby { server, leader, leader_lost_at: None });
         }
     }
 
@@ -81,6 +85,16 @@ impl ServerLinks {
     /// Whether the connection to `server` has to stay open while it is idle.
     pub(super) fn is_standby(&self, server: NodeId) -> bool {
         self.standby.locked().is_some_and(|standby| standby.server == server)
+    }
+
+    /// The standby, as the only detour to `leader`, while this agent is connected to it and gossip
+    /// has not had the time to report a crash of the leader. The first call starts that time.
+    pub(super) fn spare_for(&self, leader: NodeId) -> Option<NodeId> {
+        let mut standby = self.standby.locked();
+        let standby = standby.as_mut().filter(|standby| standby.server != leader)?;
+        let lost_at = *standby.leader_lost_at.get_or_insert_with(Instant::now);
+        let is_spare = lost_at.elapsed() < DETECTION_TIME && self.links.is_open(standby.server);
+        is_spare.then_some(standby.server)
     }
 
     /// The server that can forward to a new `leader` without a handshake. It is returned only once
