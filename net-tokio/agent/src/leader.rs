@@ -285,7 +285,7 @@ impl LeaderClient {
         if let Request::Query { ack, .. } = &mut call.request {
             *ack = self.local.ack();
         }
-        of_store(Box::pin(self.servers.attempt_there(server, call.into(), time, leads)).await)
+        of_store(self.servers.attempt_there(server, call.into(), time, leads).await)
     }
 
     /// Sends a request to the leader: directly, or through another server (a detour) if the direct

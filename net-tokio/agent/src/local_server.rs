@@ -42,7 +42,29 @@ const FLUSH_TIME: Duration = Duration::from_millis(20);
 /// A request of this agent to the server in this process.
 pub type LocalRequest = (Call, oneshot::Sender<Response>);
 /// A request of another agent to the server in this process.
-pub(crate) type RemoteRequest = (Sender, LocalRequest);
+pub(crate) type RemoteRequest = (Sender, Call, ReplyTo);
+
+/// Where the server's response goes. If the server stops first, it drops this without a response.
+pub(crate) enum ReplyTo {
+    Task(oneshot::Sender<Response>),
+    /// The server's driver calls this, so it must not block.
+    Callback(Box<dyn FnOnce(Response) + Send + Sync>),
+}
+
+impl ReplyTo {
+    pub(crate) fn send(self, response: Response) {
+        match self {
+            // Sending fails if the client has gone.
+            Self::Task(task) => drop(task.send(response)),
+            Self::Callback(callback) => callback(response),
+        }
+    }
+
+    /// Whether the client is known to have gone.
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self, Self::Task(task) if task.is_closed())
+    }
+}
 
 /// A copy of the local Raft server's state, from which a snapshot is saved.
 pub(crate) struct ReplicaCopy {
@@ -91,7 +113,7 @@ pub(crate) struct LocalServer {
     is_loading: AtomicBool,
     status: Mutex<RaftStatus>,
     pending: Mutex<PendingCalls>,
-    /// The rate limits, which the server reads before each request.
+    /// The rate limits, which the server reads before each batch of requests.
     request_limits: Mutex<RequestLimits>,
     pub(crate) freshness: Freshness,
     /// The tasks of the server, which go on while the event loop is stalled.
@@ -154,12 +176,22 @@ impl LocalServer {
         let (reply, response) = oneshot::channel();
         if let Some(sender) = sender {
             let remote_requests = self.remote_requests.locked().clone()?;
-            remote_requests.send((sender, (call, reply))).await.ok()?;
+            remote_requests.send((sender, call, ReplyTo::Task(reply))).await.ok()?;
         } else {
             requests.send((call, reply)).await.ok()?;
         }
         // If the server stops without replying, the request may still have been carried out.
         Some(response.await.unwrap_or(Response::Unknown))
+    }
+
+    /// A place in the queue for the requests of other agents. `None` if the server is not running,
+    /// or the queue is full.
+    pub(crate) fn reserve_remote(&self) -> Option<mpsc::OwnedPermit<RemoteRequest>> {
+        if !self.is_running() {
+            return None;
+        }
+        let remote_requests = self.remote_requests.locked().clone()?;
+        remote_requests.try_reserve_owned().ok()
     }
 
     /// Reads the cluster's internal entries under `prefix`, such as CAs, from the local Raft

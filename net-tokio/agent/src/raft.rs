@@ -55,7 +55,9 @@ use tokio::{
 use crate::{
     federation::Datacenters,
     leader::LeaderClient,
-    local_server::{LocalRequest, LocalServer, QUEUE_CAPACITY, RemoteRequest, ReplicaCopy},
+    local_server::{
+        LocalRequest, LocalServer, QUEUE_CAPACITY, RemoteRequest, ReplicaCopy, ReplyTo,
+    },
     pool::node::{NodeHandle, RequestError},
     rpc::peers::Peers,
     samples::Samples,
@@ -214,9 +216,8 @@ pub(crate) fn start(parts: RaftParts) -> Result<(RaftServer, mpsc::Sender<Packet
     Ok((RaftServer { opened: Some(opened), stop, server }, packet_tx))
 }
 
-#[derive(Debug)]
 struct Client {
-    reply: oneshot::Sender<Response>,
+    reply: ReplyTo,
     since: Instant,
     /// Whether the request is an ACL bootstrap.
     is_acl_bootstrap: bool,
@@ -310,12 +311,14 @@ impl Driver {
         mut stop: oneshot::Receiver<()>,
     ) {
         let own = self.own_sender();
+        let from_self = |(call, reply)| (own.clone(), call, ReplyTo::Task(reply));
         let mut ticks = interval(TICK);
         // The server counts time in ticks. With `MissedTickBehavior::Delay`, late ticks would add
         // up, and stretch each session's lock-delay.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         self.drain();
         let mut next_tick = Instant::now();
+        let mut batch = Vec::new();
         loop {
             let leader = self.server.replica().and_then(Replica::leader);
             tokio::select! {
@@ -339,8 +342,8 @@ impl Driver {
                     self.server.finish_job(job);
                 }
                 Some(packet) = packets.recv() => self.server.receive(packet),
-                Some(request) = requests.recv() => self.on_request((own.clone(), request)),
-                Some(request) = remote.recv() => self.on_request(request),
+                Some(request) = requests.recv() => batch.push(from_self(request)),
+                Some(request) = remote.recv() => batch.push(request),
             }
             for _ in 0..MAX_BATCH_INPUTS {
                 if let Ok(packet) = packets.try_recv() {
@@ -351,13 +354,10 @@ impl Driver {
                     break;
                 }
                 // The queues take turns, so that a flood in one cannot starve the other.
-                if let Ok(request) = remote.try_recv() {
-                    self.on_request(request);
-                }
-                if let Ok(request) = requests.try_recv() {
-                    self.on_request((own.clone(), request));
-                }
+                batch.extend(remote.try_recv());
+                batch.extend(requests.try_recv().map(from_self));
             }
+            self.on_requests(&mut batch);
             if self.server.replica().and_then(Replica::leader) != leader {
                 self.outbox.locked().renew(self.server.replica());
             }
@@ -528,6 +528,7 @@ impl Driver {
             let cluster = replica.identity().log_id.cluster;
             let last_index = replica.last().index;
             let (reply, response) = oneshot::channel();
+            let reply = ReplyTo::Task(reply);
             let client =
                 Client { reply, since: Instant::now(), is_acl_bootstrap: false, samples: None };
             self.server.request_backup(client);
@@ -581,17 +582,25 @@ impl Driver {
         }
     }
 
-    fn on_request(&mut self, (sender, (call, reply)): RemoteRequest) {
-        self.look();
-        let is_acl_bootstrap =
-            matches!(&call.request, Request::Manage(m) if BootstrapAcls::ROUTE.is_for(m));
-        if is_acl_bootstrap {
-            self.server.set_reset(self.reset.as_deref().and_then(take_reset));
+    /// Gives the server all requests in `batch`. They have arrived by now, so one look at the
+    /// members, the clocks and the limits serves all of them.
+    fn on_requests(&mut self, batch: &mut Vec<RemoteRequest>) {
+        if batch.is_empty() {
+            return;
         }
+        self.look();
         self.server.set_request_limits(self.local.request_limits());
-        let samples = self.local.stats.samples_for(&call.request).cloned();
-        let client = Client { reply, since: Instant::now(), is_acl_bootstrap, samples };
-        self.server.request_from(sender, call, client);
+        let since = Instant::now();
+        for (sender, call, reply) in batch.drain(..) {
+            let is_acl_bootstrap =
+                matches!(&call.request, Request::Manage(m) if BootstrapAcls::ROUTE.is_for(m));
+            if is_acl_bootstrap {
+                self.server.set_reset(self.reset.as_deref().and_then(take_reset));
+            }
+            let samples = self.local.stats.samples_for(&call.request).cloned();
+            let client = Client { reply, since, is_acl_bootstrap, samples };
+            self.server.request_from(sender, call, client);
+        }
     }
 
     /// Carries out all pending outputs of the server.
@@ -639,8 +648,7 @@ impl Driver {
         {
             samples.add_time(client.since.elapsed());
         }
-        // Sending fails if the client has gone.
-        drop(client.reply.send(response));
+        client.reply.send(response);
     }
 
     fn announce(&self, lead: &Lead) {

@@ -4,12 +4,14 @@
 //! sends its node ID, because behind NAT its connections do not come from its advertised address.
 //! That ID proves nothing: a server is known by its certificate, and a host by its token.
 //!
+//! - `direct` passes plain KV requests to the Raft server, without a task for each.
 //! - `requests` answers each kind of request, and decides who may send it.
 //! - `blocking` cancels and limits the blocking queries of a connection.
 //! - `passed` answers the HTTP and DNS requests that other agents forward.
 //! - `peer` says who is at the other end of a connection.
 
 mod blocking;
+mod direct;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz_tests;
 mod passed;
@@ -69,6 +71,7 @@ use crate::{
     server_links::ServerLinks,
 };
 use blocking::BlockingQueries;
+use direct::{MAX_QUEUED_RESPONSES, Places};
 use passed::answer_stream;
 use peer::{Certified, Peer};
 use requests::{respond, sign_as_before};
@@ -418,11 +421,11 @@ async fn serve_as(
     result.await.unwrap_or(Ok(()))
 }
 
-/// Reads messages until the connection ends, and starts a task for each request.
+/// Reads messages until the connection ends, and starts the work on each request.
 async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -> io::Result<()> {
     let Accepted { mut rd, mut wr, purpose, mut peer } = accepted;
     let Peer { is_near, is_former, .. } = peer;
-    let (answers, mut waiting) = mpsc::channel(64);
+    let (answers, mut waiting) = mpsc::channel(MAX_QUEUED_RESPONSES);
     // Dropping this task closes the connection.
     let _writer = Task::start(async move {
         let encode = |(number, response)| encode_response(number, &response);
@@ -467,7 +470,16 @@ async fn receive(port: &Arc<ServerPort>, accepted: Accepted, from: SocketAddr) -
                 if is_near && peer.is_evicted(&port.access, port.keys(), &sender) {
                     break Ok(());
                 }
-                let request = if is_client { without_claims(request) } else { request };
+                let request = match request {
+                    Request::Store(call)
+                        if let Some(places) = Places::reserve(&call, &port.local, &answers) =>
+                    {
+                        places.submit(number, sender, call);
+                        continue;
+                    }
+                    request if is_client => without_claims(request),
+                    request => request,
+                };
                 let port = Arc::clone(port);
                 let answers = answers.clone();
                 let query = queries.add(number, &request);

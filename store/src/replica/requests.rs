@@ -175,7 +175,10 @@ impl Replica {
         let index = raft.raft.raft_log.last_index();
         let term = raft.raft.term;
         // Proposals that still wait at this index or later were truncated by another leader.
-        for (_, ticket) in self.proposals.waiting.split_off(&index).into_values() {
+        while let Some(last) = self.proposals.waiting.last_entry()
+            && *last.key() >= index
+        {
+            let (_, ticket) = last.remove();
             self.reply(ticket, Reply::Refused(Refusal::NotLeader));
         }
         self.proposals.waiting.insert(index, (term, ticket));

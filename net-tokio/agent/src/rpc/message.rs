@@ -12,6 +12,7 @@ pub(crate) mod tests;
 use std::time::Duration;
 
 use bytes::Bytes;
+use postcard::ser_flavors::Flavor;
 use quorate_certificates::issuer::Application;
 use quorate_core::{BoundedVec, NodeId};
 use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
@@ -46,6 +47,9 @@ const REMEMBERED: u32 = 15;
 /// The first protocol version with the `Sign`, `Pass` and `History` requests. It is also the first
 /// that skips an unknown message, instead of closing the connection.
 pub(crate) const SINCE: u8 = 3;
+
+/// The room with which the encoding of a message begins. Most messages need no more.
+const USUAL_BYTES: usize = 512;
 
 const TOKEN_HEADER: &str = "x-consul-token";
 /// Maximum number of headers in a forwarded request. Agents send two.
@@ -307,8 +311,33 @@ pub(crate) enum Received {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
+    append(Vec::with_capacity(USUAL_BYTES), value)
+}
+
+fn append(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     // Postcard fails only on sequences of unknown length, which no message contains.
-    postcard::to_allocvec(value).unwrap_or_default()
+    postcard::serialize_with_flavor(value, Appender(bytes)).unwrap_or_default()
+}
+
+/// An output for postcard that continues a vector. Postcard's own copies byte by byte.
+struct Appender(Vec<u8>);
+
+impl Flavor for Appender {
+    type Output = Vec<u8>;
+
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.0.push(byte);
+        Ok(())
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<Vec<u8>> {
+        Ok(self.0)
+    }
 }
 
 /// Decodes a value, and returns the bytes that follow it.
@@ -355,10 +384,10 @@ pub(crate) fn encode_request(number: u64, request: &Request) -> Vec<u8> {
     };
     // A missing caller decodes as the default, so omit it, unless the `attempt` field follows it.
     if *caller != Caller::default() || attempt.is_some() {
-        bytes.extend(encode(caller));
+        bytes = append(bytes, caller);
     }
     if let Some(attempt) = attempt {
-        bytes.extend(encode(attempt));
+        bytes = append(bytes, attempt);
     }
     bytes
 }

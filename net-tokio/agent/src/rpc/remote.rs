@@ -239,7 +239,8 @@ impl Links {
         let (tx, rx) = oneshot::channel();
         let link = match self.existing(server) {
             Some(link) => link,
-            None => self.open(server).await?,
+            // Boxed, so that the future of each request has no room for a handshake.
+            None => Box::pin(self.open(server)).await?,
         };
         link.send((request, tx)).await.ok()?;
         Some(rx)

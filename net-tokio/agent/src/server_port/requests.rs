@@ -38,13 +38,8 @@ pub(super) async fn respond(
     is_near: bool,
 ) -> Response {
     match request {
-        Request::Store(mut call) => {
-            // Only a server can confirm that it still follows the leader.
-            if !sender.is_server()
-                && let server::Request::Query { ack, .. } = &mut call.request
-            {
-                *ack = None;
-            }
+        Request::Store(call) => {
+            let call = without_false_ack(&sender, call);
             answer_call(port, sender, call).await
         }
         Request::Forward(leader, call) => Box::pin(forward(port, leader, sender, call)).await,
@@ -83,6 +78,16 @@ pub(super) async fn respond(
             port.agent_cas.answer_application(issuer, from.ip(), &application).await
         }
     }
+}
+
+/// Only a server can confirm that it still follows the leader.
+pub(super) fn without_false_ack(sender: &Sender, mut call: Call) -> Call {
+    if !sender.is_server()
+        && let server::Request::Query { ack, .. } = &mut call.request
+    {
+        *ack = None;
+    }
+    call
 }
 
 /// Renews the certificate of an agent that has not joined an adoption yet, with the former CA.

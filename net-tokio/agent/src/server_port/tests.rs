@@ -1,6 +1,7 @@
 //! What a server does not believe if a client says it.
 
 mod blocking;
+mod direct;
 mod limit;
 
 use std::time::Duration;
@@ -89,8 +90,8 @@ async fn other_agents_cannot_reach_what_the_cluster_keeps_for_itself() {
     let store = idle_store(view(1), Some(channel().0));
     store.local_server.set_remote_queue(sender);
     tokio::spawn(async move {
-        while let Some((_, (_, reply))) = requests.recv().await {
-            reply.send(Response::Done).unwrap();
+        while let Some((_, _, reply)) = requests.recv().await {
+            reply.send(Response::Done);
         }
     });
     let query = |query| Request::Query {

@@ -10,25 +10,25 @@ use tokio::{
 };
 
 use crate::{
-    local_server::RemoteRequest,
+    local_server::{RemoteRequest, ReplyTo},
     rpc::message::{self, Asked, Passed},
     server_port::blocking::MAX_BLOCKING_QUERIES,
     tests::rig::{Agent, client, id, secs, simulate, until},
 };
 
-fn query(after: Option<u64>) -> Request {
+pub(super) fn query(after: Option<u64>) -> Request {
     let query = Query::Key("quiet".into());
     Request::Query { query, is_stale: false, after, time: secs(600), ack: None }
 }
 
 /// Takes the place of the Raft server for the requests of other agents.
-fn requests_at(server: &Agent) -> mpsc::Receiver<RemoteRequest> {
+pub(super) fn requests_at(server: &Agent) -> mpsc::Receiver<RemoteRequest> {
     let (queue, requests) = mpsc::channel(2 * MAX_BLOCKING_QUERIES);
     server.local_server().set_remote_queue(queue);
     requests
 }
 
-async fn send(
+pub(super) async fn send(
     from: &Agent,
     request: impl Into<message::Request>,
     to: u8,
@@ -37,11 +37,9 @@ async fn send(
 }
 
 /// Returns the next request for the key. Agents also send requests of their own.
-async fn next(
-    requests: &mut mpsc::Receiver<RemoteRequest>,
-) -> (Request, oneshot::Sender<Response>) {
+pub(super) async fn next(requests: &mut mpsc::Receiver<RemoteRequest>) -> (Request, ReplyTo) {
     loop {
-        let (_, (call, reply)) = requests.recv().await.unwrap();
+        let (_, call, reply) = requests.recv().await.unwrap();
         if matches!(call.request, Request::Query { query: Query::Key(_), .. }) {
             return (call.request, reply);
         }
@@ -64,7 +62,7 @@ fn a_query_ends_at_the_leader_when_its_caller_goes() {
             let (_, for_leaving) = next(&mut requests).await;
             drop(leaving);
             until(|| for_leaving.is_closed()).await;
-            for_staying.send(Response::Done).unwrap();
+            for_staying.send(Response::Done);
             assert_eq!(staying.await.unwrap(), Response::Done.into());
         }
     });
@@ -84,7 +82,7 @@ fn above_the_limit_the_oldest_query_is_answered_early() {
         }
         let (again, reply) = next(&mut requests).await;
         assert_eq!(again, query(None));
-        reply.send(Response::Done).unwrap();
+        reply.send(Response::Done);
         assert_eq!(callers.remove(0).await.unwrap(), Response::Done.into());
         sleep(secs(2)).await;
         assert!(waiting[0].is_closed());

@@ -153,9 +153,10 @@ impl Agent {
         let pass = self.local_server().set_remote_queue(tapped).unwrap();
         let tap = Arc::clone(&self.tap);
         tokio::spawn(async move {
-            while let Some((sender, request)) = requests.recv().await {
-                if let Some(request) = intercept(&tap, request) {
-                    drop(pass.try_send((sender, request)));
+            while let Some((sender, call, reply)) = requests.recv().await {
+                match intercept(&tap, &call) {
+                    Some(response) => reply.send(response),
+                    None => drop(pass.try_send((sender, call, reply))),
                 }
             }
         });
@@ -168,22 +169,19 @@ async fn listen_in(
     mut requests: mpsc::Receiver<LocalRequest>,
     pass: mpsc::Sender<LocalRequest>,
 ) {
-    while let Some(request) = requests.recv().await {
-        if let Some(request) = intercept(&tap, request) {
-            drop(pass.try_send(request));
+    while let Some((call, reply)) = requests.recv().await {
+        match intercept(&tap, &call) {
+            Some(response) => drop(reply.send(response)),
+            None => drop(pass.try_send((call, reply))),
         }
     }
 }
 
-/// Notes a request, and returns it unless the test's script answers it.
-fn intercept(tap: &Mutex<Tap>, (call, reply): LocalRequest) -> Option<LocalRequest> {
+/// Notes a request. Returns the response of the test's script, if it has one.
+fn intercept(tap: &Mutex<Tap>, call: &Call) -> Option<Response> {
     let mut tap = tap.locked();
     tap.calls.push(call.clone());
-    let Some(response) = tap.script.as_mut().and_then(|script| script(&call)) else {
-        return Some((call, reply));
-    };
-    drop(reply.send(response));
-    None
+    tap.script.as_mut().and_then(|script| script(call))
 }
 
 /// A fake handler that responds on a snapshot stream without reading the request.
