@@ -154,8 +154,8 @@ pub(super) fn keep_lead(draws: &mut Draws) -> Checked {
 /// contact with that server for a while.
 fn interrupt_learner(c: &mut Cluster) -> Checked {
     c.manage(AUTOPILOT, &json!({"LastContactThreshold": "0s", "MaxTrailingLogs": 0}))?;
+    ensure_eq!(Autopilot::of(c.state()?), Autopilot::default(), "the settings after zeros");
     let usual = Autopilot { cleanup_dead_servers: false, ..Autopilot::default() };
-    ensure_eq!(Autopilot::of(c.state()?), usual, "the settings after zeros");
     configure(c, Autopilot { server_stabilization_time: Duration::from_secs(4), ..usual })?;
     let new = c.add();
     c.wait(1500)?;
