@@ -17,12 +17,9 @@ pub(crate) mod docker;
 pub(crate) mod nomad;
 mod registrar;
 
-use std::{path::Path, sync::Arc};
+use std::path::Path;
 
-use quorate_agent::{
-    pool::node::NodeHandle,
-    services::{CheckSettings, Local},
-};
+use quorate_agent::{handle::AgentHandle, pool::node::NodeHandle, services::CheckSettings};
 use quorate_base::task::Task;
 
 use registrar::Registrar;
@@ -42,7 +39,7 @@ impl Registration {
     /// data directory.
     pub(crate) fn restore(
         config: &RegistrationConfig,
-        local: &Arc<Local>,
+        handle: &AgentHandle,
         dir: Option<&Path>,
         settings: CheckSettings,
     ) -> Self {
@@ -50,7 +47,7 @@ impl Registration {
             if enabled != Some(true) {
                 return None;
             }
-            Some(Registrar::restore(name, local, dir, settings, has_scripts, allowed))
+            Some(Registrar::restore(name, handle, dir, settings, has_scripts, allowed))
         };
         let RegistrationConfig { docker, nomad } = config;
         let has_scripts = docker.enable_script_checks;
@@ -90,8 +87,7 @@ mod tests {
         config.nomad.enabled = Some(true);
         config.nomad.allowed_services = vec!["web".into(), "shop-*".into()];
         config.docker.allowed_services = vec!["db".into()];
-        let registrars =
-            Registration::restore(&config, handle.local(), None, CheckSettings::default());
+        let registrars = Registration::restore(&config, &handle, None, CheckSettings::default());
         let found = ["db", "shop", "shop-cart", "web", "web2"].map(|name| {
             let fields = ServiceFields { name: Some(name.into()), ..ServiceFields::default() };
             Found::new(ServiceDefinition::new(fields).unwrap(), None, false)

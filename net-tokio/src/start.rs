@@ -468,7 +468,7 @@ async fn start_services(
     enrollment::set_service_tokens(handle, tokens);
     let guard =
         enrollment::ServiceGuard::open(handle, &config.enrollment, dir.clone(), has_run).await;
-    let found = Registration::restore(&config.registration, local, dir.as_deref(), files.settings);
+    let found = Registration::restore(&config.registration, handle, dir.as_deref(), files.settings);
     let local = services::start(local, handle, parts, dir, files)?;
     tasks.extend(guard.map(enrollment::ServiceGuard::start));
     tasks.extend(found.start(&config.registration, handle));

@@ -11,11 +11,14 @@ use std::{
 
 use rustix::{
     process::{Pid, Signal, kill_process},
-    pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt},
-    termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize},
+    termios::{LocalModes, tcgetattr},
 };
 
-use crate::support::{Agent, Process, binary, eventually, lab, until};
+use crate::support::{
+    Agent, Process, binary, eventually, lab,
+    terminal::{self, resize},
+    until,
+};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -28,14 +31,7 @@ struct Terminal {
 
 impl Terminal {
     fn run(agent: &Agent, words: &[&str], size: (u16, u16)) -> Self {
-        let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
-        grantpt(&terminal).expect("its rights");
-        unlockpt(&terminal).expect("its other side");
-        let name = ptsname(&terminal, Vec::new()).expect("its name");
-        let name = name.to_str().expect("a path");
-        let inside = File::options().read(true).write(true).open(name).expect("the other side");
-        let terminal = File::from(terminal);
-        resize(&terminal, size);
+        let (terminal, inside) = terminal::open(size);
         let child = Command::new(binary::path())
             .args(words)
             .arg(format!("-http-addr={}", agent.http()))
@@ -85,11 +81,6 @@ impl Drop for Terminal {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
-}
-
-fn resize(terminal: &File, (ws_col, ws_row): (u16, u16)) {
-    let size = Winsize { ws_col, ws_row, ws_xpixel: 0, ws_ypixel: 0 };
-    tcsetwinsize(terminal, size).expect("a size");
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Tests of the problems that `quorate doctor` reports, and that `quorate why` shows too. Network
 //! faults are mostly tested in the simulator.
 
+mod answers;
 pub(crate) mod large;
 mod path;
+mod repeated;
 mod reports;
 mod setup;
+mod upgrade;
 
 use std::{
     fs,
@@ -45,6 +48,28 @@ fn has_faults(agent: &Agent, want: &[&str]) {
             all["Findings"].as_array().unwrap().iter().filter(|f| f["Severity"] == "fault");
         let is_right = faults.map(|f| f["ID"].as_str().unwrap()).eq(want.iter().copied());
         if is_right && (out.code == Some(1)) != want.is_empty() { Ok(()) } else { Err(out.stdout) }
+    });
+}
+
+/// Serves HTTP at `addr` until the test ends. `answer` turns a path into a status and JSON.
+fn serve_http(addr: &str, answer: impl Fn(&str) -> (u16, String) + Send + 'static) {
+    let listener = TcpListener::bind(addr).unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut request = BufReader::new(&stream);
+            let lines = request.by_ref().lines().map_while(Result::ok);
+            let head = Vec::from_iter(lines.take_while(|line| !line.is_empty()));
+            let length = |line: &String| {
+                line.to_lowercase().strip_prefix("content-length: ")?.parse::<usize>().ok()
+            };
+            // An unread body would reset the connection.
+            let _ = request.read_exact(&mut vec![0; head.iter().find_map(length).unwrap_or(0)]);
+            let Some(path) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
+            let (status, body) = answer(path);
+            let length = body.len();
+            let head = format!("HTTP/1.1 {status} X\r\nContent-Length: {length}\r\n");
+            let _ = write!(stream, "{head}Connection: close\r\n\r\n{body}");
+        }
     });
 }
 

@@ -20,6 +20,7 @@ mod load;
 pub(crate) mod place;
 pub(crate) mod process;
 pub(crate) mod random;
+pub(crate) mod terminal;
 pub(crate) mod wait;
 pub(crate) mod watchdog;
 

@@ -6,7 +6,10 @@ use std::{fmt, future, io, process::Stdio, slice, sync::Arc, time::Duration};
 use hyper::body::Bytes;
 use net_tokio::{
     catalog::{
-        doctor::report::{Notice, NoticeKind, subject::WATCH_FAILED},
+        doctor::{
+            activity::Activity,
+            report::{Notice, NoticeKind},
+        },
         record::CheckStatus,
         url::masked,
     },
@@ -42,9 +45,6 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// How long a running handler may continue after its watch was stopped. Then it gets SIGTERM.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
-/// How long `doctor` reports that ACLs have refused a watch's query. This is longer than the 30 s
-/// within which the watch retries.
-const REFUSAL_TTL: Duration = Duration::from_secs(40);
 /// How many bytes from the end of a failed handler's output are quoted in the log.
 const OUTPUT_BYTES: usize = 400;
 
@@ -122,12 +122,14 @@ async fn run(
         Handler::Certificate(files) => format!("no new certificate, trying again: {files}"),
         handler => format!("watch failed, trying again: {handler}"),
     };
-    let (refused, refusals) = watch::channel(());
+    let failures = &handle.history().failures;
+    let subject = without_query(&watch.path);
     let mut failed = |e: &HttpError| {
         // Report only ACL refusals to `quorate doctor`. It detects other causes of a failed query,
         // such as the lack of a leader, by itself.
         if matches!(e, HttpError::Status { code: 403, .. }) {
-            refused.send_replace(());
+            let why = "its ACL token does not exist, or may not read that";
+            failures.record(Activity::Watch, subject, Some(why));
         }
         let text = Some(e.to_string());
         if text == last && text != reported {
@@ -140,7 +142,6 @@ async fn run(
     let client = &client;
     let path = &watch.path;
     let handler = &watch.handler;
-    let report = report_refusals(&handle, path, refusals);
     // This future owns `latest`: dropping it tells the handler that no more results come.
     let follow = async move {
         let mut seen = States::new(client, path, WAIT).when_filtered(move || {
@@ -158,31 +159,15 @@ async fn run(
         };
         tokio::select! {
             () = follow => {}
-            () = report => {}
             _ = ended => {}
         }
+        failures.succeed(Activity::Watch, subject);
     };
     tokio::join!(follow, serve(&handle, &watch, client, seen_events, states));
 }
 
-/// Makes `quorate doctor` report a failing watch until the returned value is dropped. The report
-/// omits the handler's arguments and output, which may contain secrets.
-fn hold_failure(handle: &AgentHandle, path: &str, why: &str) -> Arc<Notice> {
-    let path = path.split('?').next().unwrap_or_default();
-    handle.history().notices.hold(Notice::about(WATCH_FAILED, &format!("{path:.128}\n{why}")))
-}
-
-/// Makes `quorate doctor` report that ACLs deny a watch's queries, while the denials repeat. The
-/// report ends by timeout, because an accepted blocking query may not return for minutes.
-async fn report_refusals(handle: &AgentHandle, path: &str, mut refusals: watch::Receiver<()>) {
-    while refusals.changed().await.is_ok() {
-        // Report only from the second refusal on: an agent that has just started may refuse once.
-        let mut _held = None;
-        while let Ok(Ok(())) = timeout(REFUSAL_TTL, refusals.changed()).await {
-            let why = "its ACL token does not exist, or may not read that";
-            _held = Some(hold_failure(handle, path, why));
-        }
-    }
+fn without_query(path: &str) -> &str {
+    path.split('?').next().unwrap_or_default()
 }
 
 /// Runs the handler for each result of the watch's query. Results that arrive during a run lead to
@@ -222,8 +207,10 @@ async fn serve(
                     .await
             }
         };
-        let why = "the last run of its handler has failed";
-        _failure = done.is_err().then(|| hold_failure(handle, path, why));
+        // The report omits the handler's arguments and output, which may contain secrets.
+        let notice =
+            Notice::of_watch(without_query(path), "the last run of its handler has failed");
+        _failure = done.is_err().then(|| handle.history().notices.hold(notice));
         match done {
             Ok(()) => info!(%handler, %index, "watch handler done: {handler} index={index}"),
             Err(e) => warn!(%handler, error = %e, "watch handler failed: {handler}: {e}"),

@@ -26,8 +26,10 @@ use super::{
     firewall::{Firewall, quote_rules},
     http::{Client, HttpError, TransportError},
     migrate::agent_beside_consul,
+    page::{Page, Tone, counted},
     refusal::Refusal,
     request::Parameters,
+    upgrade,
 };
 use crate::{
     cli::parse::Parsed,
@@ -49,6 +51,7 @@ use crate::{
 
 /// Exit code if `doctor` has only recommendations, and has found nothing that is broken.
 const EXIT_ADVICE: u8 = 2;
+const ALL_HOSTS: &str = "For all hosts, run 'quorate doctor' on a server.";
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Asks the agent for its diagnosis: the detected problems, each with a cause and a suggested fix.
@@ -104,6 +107,14 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         Ok(examined) => {
             let mut examined = with_pending_restore(examined, &client);
             quote_rules(&mut examined.diagnosis.findings).await;
+            examined.reminders.extend(upgrade::of_host());
+            // Without a leader, each of these requests would only wait.
+            let findings = &examined.diagnosis.findings;
+            let lacks_leader =
+                |f: &Finding| f.is(FindingId::QuorumLost) || f.is(FindingId::NoLeader);
+            if !is_local && !findings.iter().any(lacks_leader) {
+                examined.reminders.extend(Box::pin(upgrade::of_cluster(&client)).await);
+            }
             examined
         }
         Err(e) => {
@@ -113,11 +124,15 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
         }
     };
     let findings = &examined.diagnosis.findings;
-    let text = match format {
-        "json" => pretty_json(&serde_json::json!(examined)),
-        _ => summary(&examined),
-    };
-    let printed = Ok(output::print(&text));
+    let printed = Ok(match (format, Page::open()) {
+        ("json", _) => output::print(&pretty_json(&serde_json::json!(examined))),
+        (_, None) => output::print(&summary(&examined)),
+        (_, Some(mut page)) => {
+            lay_out(&mut page, &examined);
+            page.print();
+            ExitCode::SUCCESS
+        }
+    });
     match findings.iter().map(|f| f.severity).min() {
         None => printed,
         Some(Severity::Fault) => Ok(ExitCode::FAILURE),
@@ -140,6 +155,32 @@ fn with_pending_restore(mut examined: Examination, client: &Client) -> Examinati
     examined
 }
 
+/// The result for a terminal, which begins with the number of faults.
+fn lay_out(page: &mut Page, examined: &Examination) {
+    let Examination { diagnosis, is_local, reminders } = examined;
+    let Diagnosis { node, agents, answered, findings, .. } = diagnosis;
+    let faults = findings.iter().filter(|f| f.severity == Severity::Fault).count();
+    let (tone, verdict) = match (faults, findings.len() - faults) {
+        (0, 0) => (Tone::Good, "No faults".to_owned()),
+        (0, risks) => (Tone::Doubtful, format!("No faults, but {}", counted(risks, "risk"))),
+        (_, 0) => (Tone::Bad, counted(faults, "fault")),
+        (_, risks) => {
+            (Tone::Bad, format!("{} and {}", counted(faults, "fault"), counted(risks, "risk")))
+        }
+    };
+    let scope = match agents {
+        0 => "the cluster was not examined".to_owned(),
+        _ if *is_local => format!("examined only {node}"),
+        _ => format!("examined {answered} of {agents} agents"),
+    };
+    page.headline(tone, &format!("{verdict} ({scope})"));
+    findings.iter().for_each(|f| page.finding(f));
+    reminders.iter().for_each(|f| page.reminder(f));
+    if *is_local {
+        page.details(ALL_HOSTS);
+    }
+}
+
 fn summary(examined: &Examination) -> String {
     let Examination { diagnosis, is_local, reminders } = examined;
     let Diagnosis { node, agents, answered, findings, .. } = diagnosis;
@@ -152,10 +193,7 @@ fn summary(examined: &Examination) -> String {
     };
     match agents {
         0 => text,
-        _ if *is_local => {
-            let rest = "For all hosts, run 'quorate doctor' on a server.";
-            format!("{text}Examined only {node}.{verdict} {rest}\n")
-        }
+        _ if *is_local => format!("{text}Examined only {node}.{verdict} {ALL_HOSTS}\n"),
         _ => format!("{text}Examined {answered} of {agents} agents.{verdict}\n"),
     }
 }

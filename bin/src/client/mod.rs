@@ -8,12 +8,14 @@
 //! - `rekeying` has the requests of `rekey`, and shows what it leaves to people.
 //! - `adoption` has the requests of `adopt`, and shows its progress.
 //! - `doctor` names faults.
+//! - `upgrade` finds the steps of an upgrade that are due.
 //! - `ca`, `autopilot`, `bootstrap`, `catalog`, `certificate`, `entries`, `envoy`, `event`,
 //!   `history`, `intention`, `invite`, `keyring`, `kv`, `lock`, `maint`, `members`, `monitor`,
 //!   `migrate`, `rtt`, `services`, `snapshot` and `suggest` are commands, too.
 //! - `enforcement` shows and changes whether hosts are held to their lists.
 //! - `journal` reads who has changed what, and undoes changes.
 //! - `live` shows a table that changes, and `keys` reads and writes keys.
+//! - `page` lays out findings for a terminal.
 //! - `firewall` quotes the rules of this host's firewall.
 //! - `ca_files` reads the files of a CA, and `snapshot_reader` opens and decrypts snapshots.
 //! - `watch` waits for changes.
@@ -60,6 +62,7 @@ pub(crate) mod members;
 pub(crate) mod migrate;
 mod monitor;
 pub(crate) mod options;
+mod page;
 mod raft;
 mod refusal;
 pub(crate) mod rekeying;
@@ -72,6 +75,7 @@ mod services;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_reader;
 mod suggest;
+mod upgrade;
 pub(crate) mod user_file;
 pub(crate) mod watch;
 mod why;

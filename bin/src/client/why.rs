@@ -1,6 +1,7 @@
 //! `why`: shows which instances of a service are not in DNS, since when and why, and which step
 //! on the path to them fails. Without a service, it shows all problems, the worst first.
 
+mod answer;
 mod attempt;
 mod connections;
 mod dns_name;
@@ -12,6 +13,9 @@ mod verdict;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    io::{self, IsTerminal as _},
+    process::ExitCode,
+    sync::Mutex,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -27,20 +31,22 @@ use net_tokio::{
     http::responses::{Kind, Problem, Reason},
 };
 use quorate_host::{
+    sync::Lock as _,
     system::{Feature, lacks},
     user::{self, User},
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use self::{dns_name::DnsName, target::Target};
+use self::{answer::Answer, dns_name::DnsName, target::Target};
 use super::{
     doctor,
-    error::{CommandResult, Context as _, refuse, refuse_line},
+    error::{CommandError, CommandResult, Context as _, refuse, refuse_line},
     firewall, history,
     http::{Client, HttpError},
-    journal::suspects::{self, Subject},
+    journal::suspects::{self, Outage, Subject},
     members::{MEMBERS, Member},
+    page::{Page, Tone, counted},
     refusal::Refusal,
     request::{Check, Node, Parameters, Service},
 };
@@ -65,13 +71,31 @@ struct Instance {
     left_out: Option<String>,
 }
 
+impl Instance {
+    fn address(&self) -> &str {
+        if self.service.address.is_empty() { &self.node.address } else { &self.service.address }
+    }
+
+    fn has_check(&self, status: &str) -> bool {
+        self.checks.iter().any(|c| c.status == status)
+    }
+
+    fn is_in_dns(&self) -> bool {
+        !self.has_check("critical") && !self.address().is_empty() && self.left_out.is_none()
+    }
+}
+
 /// Explains the state of each instance, or everything that is wrong. The exit code is 1 if the
 /// agent does not know the service.
 pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let mut target = Target::parse(history::service(p)?.unwrap_or_default());
     target.user = p.given("user").map(program_user).transpose()?;
     if target.is_address() {
-        return Ok(output::print(&path::of_address(&target).await));
+        let answer = path::of_address(&target).await;
+        let Some(mut page) = Page::open() else { return Ok(output::print(&answer.plain())) };
+        answer.lay_out(&mut page, &target.name, None);
+        page.print();
+        return Ok(ExitCode::SUCCESS);
     }
     let name = target.name.as_str();
     let second = history::flag(p, "at")?;
@@ -88,45 +112,101 @@ pub(super) async fn command(p: &Parsed, client: &Client) -> CommandResult {
     let (trace, successes) = followed.unzip();
     let successes = successes.unwrap_or_default();
     let trace = trace.as_ref();
-    let failures = trace.map(path::failures).unwrap_or_default();
-    let cx = Inquiry { p, client, parameters: &parameters, now, trace };
-    // Standard output already has the critical checks, so their repair is only a note.
-    let is_note = trace.is_some_and(path::has_only_checks);
-    let answered = answer(cx, name).await;
-    let service = trace.map(|trace| trace.service.as_str()).filter(|name| !name.is_empty());
-    let subject = match service.unwrap_or(name) {
-        "" => Subject::Cluster,
-        name if answered.is_ok() && has_path && failures.is_empty() => Subject::Working(name),
-        name => Subject::Failing(name),
+    let page = Page::open();
+    let notes = Mutex::default();
+    let cx = Inquiry {
+        p,
+        client,
+        parameters: &parameters,
+        now,
+        trace,
+        page: page.as_ref(),
+        notes: &notes,
     };
-    // The changes go to standard error, because programs may parse the answer.
-    let changes = suspects::find(p, client, subject, now).await;
-    if answered.is_err() {
+    let answered = answer(cx, name).await;
+    let is_key = answered.is_err() && trace.is_some() && name.contains('/');
+    let changes = match (&answered, is_key) {
+        (_, true) => suspects::find(p, client, Subject::Key(name), now).await,
+        (answered, false) => related_changes(cx, name, answered.as_ref().ok()).await,
+    };
+    if is_key {
+        let shown = key::explain(p, client, name).await;
+        let code = shown.map_or_else(|e| output::fail(&e.to_string()), |text| output::print(&text));
         output::note(&changes);
+        return Ok(code);
     }
-    let shown = match answered {
-        Ok(shown) if is_note => shown,
-        Ok(shown) => shown + &failures,
-        Err(_) if trace.is_some() && name.contains('/') => {
-            let shown = key::explain(p, client, name).await?;
-            return Ok(output::print(&shown));
-        }
-        Err(e) if failures.is_empty() => return Err(e),
-        Err(e) => return refuse(format!("{e}\n{failures}").trim_end()),
+    let answer = match answered {
+        Ok(answer) => answer,
+        Err(e) => return Box::pin(unanswered(cx, name, e, &changes)).await,
     };
     if let Some(at) = second.and_then(|at| Timestamp::from_second(at).ok()) {
         // This note goes to standard error, because programs may parse the answer.
         eprintln!("As it was at {}:", history::local(at, &Zoned::now()));
     }
-    let code = output::print(&shown);
-    if is_note {
-        eprint!("{failures}");
+    let coverage = trace.and_then(|trace| path::coverage(trace, name, successes));
+    if let Some(mut page) = page.clone() {
+        answer.lay_out(&mut page, name, trace);
+        page.details(&notes.locked());
+        page.details(&changes);
+        page.details(&coverage.unwrap_or_default());
+        page.print();
+        return Ok(ExitCode::SUCCESS);
     }
+    let failures = trace.map(path::failures).unwrap_or_default();
+    // Standard output already has the critical checks, so their repair is only a note.
+    let (shown, note) = match trace.is_some_and(path::has_only_checks) {
+        true => (answer.plain(), failures),
+        false => (answer.plain() + &failures, String::new()),
+    };
+    let code = output::print(&shown);
+    eprint!("{note}");
+    // The changes go to standard error, because programs may parse the answer.
     output::note(&changes);
-    if let Some(note) = trace.and_then(|trace| path::coverage(trace, name, successes)) {
+    if let Some(note) = coverage {
         eprintln!("{note}");
     }
     Ok(code)
+}
+
+/// The changes in the journal that can have caused what `answer` and the path show.
+async fn related_changes(cx: Inquiry<'_>, name: &str, answer: Option<&Answer>) -> String {
+    let of_path = cx.trace.into_iter().flat_map(Trace::all_findings);
+    let findings = Vec::from_iter(of_path.chain(answer.into_iter().flat_map(|a| &a.findings)));
+    let service = cx.trace.map(|trace| trace.service.as_str()).filter(|name| !name.is_empty());
+    let nodes = answer.map_or(&[][..], |answer| &answer.nodes);
+    let subject = match cx.trace {
+        None if !name.is_empty() => Subject::Service(name),
+        _ => Subject::Examined(Outage { name, service, nodes, findings: &findings }),
+    };
+    suspects::find(cx.p, cx.client, subject, cx.now).await
+}
+
+/// Fails because the agent does not know the name or does not answer, and explains that.
+async fn unanswered(cx: Inquiry<'_>, name: &str, e: CommandError, changes: &str) -> CommandResult {
+    let answer = match e {
+        CommandError::Http(e) => {
+            let error = format!("Error querying agent: {e}\n");
+            let findings = vec![doctor::not_examined(cx.p, cx.client, e).await];
+            let headline = Some((Tone::Bad, "The agent does not answer".to_owned()));
+            Answer { headline, text: error, is_brief: true, findings, ..Answer::default() }
+        }
+        e => {
+            let error = format!("{e}\n");
+            let (first, _) = error.split_once('\n').unwrap_or_default();
+            let is_brief = error.lines().count() == 1;
+            Answer { is_brief, ..Answer::new(Tone::Bad, first.to_owned(), error.clone()) }
+        }
+    };
+    // An error belongs on standard error, so the page stands in only if that is the terminal, too.
+    if let Some(mut page) = cx.page.filter(|_| io::stderr().is_terminal()).cloned() {
+        answer.lay_out(&mut page, name, cx.trace);
+        page.details(changes);
+        page.print();
+        return Ok(ExitCode::FAILURE);
+    }
+    output::note(changes);
+    let failures = cx.trace.map(path::failures).unwrap_or_default();
+    refuse((answer.plain() + &failures).trim_end())
 }
 
 /// The user that `-user` names.
@@ -151,26 +231,35 @@ struct Inquiry<'a> {
     now: Duration,
     /// The path to the name, if the agent has followed it.
     trace: Option<&'a Trace>,
+    /// An empty page, if the output goes to a terminal.
+    page: Option<&'a Page>,
+    /// The notes that a terminal gets after the answer.
+    notes: &'a Mutex<String>,
 }
 
 impl Inquiry<'_> {
+    /// Prints a line on standard error, or keeps it until a terminal has got the answer.
+    fn note(self, line: &str) {
+        match self.page {
+            Some(_) => *self.notes.locked() += &text::lines([line]),
+            None => _ = output::fail(line),
+        }
+    }
+
+    /// Fails with [`CommandError::Http`] only if the agent does not answer.
     async fn list<T: DeserializeOwned>(self, path: &str) -> CommandResult<Vec<T>> {
         let path = self.p.with_query(path, self.parameters);
         match self.client.get_raw(&path).await {
             Err(e) if Refusal::of(&e) == Refusal::UnknownToken => {
                 refuse(format!("Error querying agent: {e}\n'quorate doctor' names the repair."))
             }
-            Err(e @ HttpError::Transport { .. }) => {
-                let error = format!("Error querying agent: {e}");
-                let finding = Box::pin(doctor::not_examined(self.p, self.client, e)).await;
-                refuse(format!("{error}\n{}", doctor::describe(&finding).trim_end()))
-            }
+            Err(e @ HttpError::Transport { .. }) => Err(CommandError::Http(e)),
             answer => answer.context("Error querying agent"),
         }
     }
 }
 
-async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
+async fn answer(cx: Inquiry<'_>, name: &str) -> CommandResult<Answer> {
     if name.is_empty() {
         return problems(cx).await;
     }
@@ -215,7 +304,7 @@ async fn findings(cx: Inquiry<'_>) -> Diagnosis {
     if cx.parameters.iter().any(|(name, _)| *name == "at") {
         return Diagnosis::default();
     }
-    let note = |why: &str| _ = output::fail(&format!("The cluster was not fully examined: {why}"));
+    let note = |why: &str| cx.note(&format!("The cluster was not fully examined: {why}"));
     let found = doctor::examine(cx.p, cx.client, cx.parameters).await.inspect_err(|e| match e {
         // An older agent lacks the `doctor` endpoint. That is not worth a warning.
         HttpError::Status { code: 404, .. } => {}
@@ -237,21 +326,22 @@ async fn quick_findings(cx: Inquiry<'_>) -> Diagnosis {
     let parameters = &[cx.parameters, &[("quick", Some("1"))]].concat();
     let found = findings(Inquiry { parameters, ..cx }).await;
     if found.is_partial {
-        output::fail("Other agents have not reported yet; 'quorate doctor' waits for them.");
+        cx.note("Other agents have not reported yet; 'quorate doctor' waits for them.");
     }
     found
 }
 
-/// Formats the problems that `doctor` has detected. Returns the full text of the faults, and one
-/// line with the IDs of the mere recommendations, if there are any.
-fn faults_and_advice(found: &[Finding]) -> (String, Option<String>) {
-    let of = |severity| found.iter().filter(move |f| f.severity == severity);
-    let ids: BTreeSet<_> = of(Severity::Advice).map(|f| &f.id).collect();
+/// Splits the problems that `doctor` has detected into the faults, and one line with the IDs of the
+/// mere recommendations, if there are any.
+fn faults_and_advice(found: Vec<Finding>) -> (Vec<Finding>, Option<String>) {
+    let (faults, rest): (Vec<_>, _) =
+        found.into_iter().partition(|f| f.severity == Severity::Fault);
+    let ids: BTreeSet<_> = rest.iter().map(|f| &f.id).collect();
     let advice = (!ids.is_empty()).then(|| format!("'quorate doctor' has advice: {}", listed(ids)));
-    (of(Severity::Fault).map(doctor::describe).collect(), advice)
+    (faults, advice)
 }
 
-async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<String> {
+async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Answer> {
     let name = wanted.name;
     let mut all: Vec<Instance> = cx.list(&format!("/v1/health/service/{}", escape(name))).await?;
     let is_protected = cx.trace.is_none_or(|trace| trace.is_protected);
@@ -262,7 +352,9 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
     };
     if all.is_empty() {
         return match of_node(cx, name).await {
-            Ok(shown) => Ok(shown + &more),
+            Ok(answer) if more.is_empty() => Ok(answer),
+            Ok(answer) => Ok(Answer { text: answer.text + &more, is_brief: false, ..answer }),
+            Err(e @ CommandError::Http(_)) => Err(e),
             Err(e) => refuse(format!("{e}\n{more}").trim_end()),
         };
     }
@@ -284,34 +376,51 @@ async fn of_service(cx: Inquiry<'_>, wanted: &DnsName<'_>) -> CommandResult<Stri
         }
     }
     let shown: String = all.iter().map(|i| explain(i, cx.now)).collect();
-    let found: String = findings.iter().map(doctor::describe).collect();
-    Ok(shown + &related_problems(cx, name).await + &more + &found)
+    let related = related_problems(cx, name).await;
+    let in_dns = all.iter().filter(|i| i.is_in_dns()).count();
+    let tone = match in_dns {
+        0 => Tone::Bad,
+        _ if in_dns < all.len() || !related.is_empty() => Tone::Doubtful,
+        _ => Tone::Good,
+    };
+    let headline = format!("{name} has {in_dns} of {} in DNS", counted(all.len(), "instance"));
+    let nodes = all.into_iter().map(|i| i.node.node).collect();
+    Ok(Answer { findings, nodes, ..Answer::new(tone, headline, shown + &related + &more) })
 }
 
 /// All problems, each in a line, and the faults that `doctor` finds.
-async fn problems(cx: Inquiry<'_>) -> CommandResult<String> {
+async fn problems(cx: Inquiry<'_>) -> CommandResult<Answer> {
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
-    let mut shown: String = all.iter().map(|problem| summary(problem, cx.now)).collect();
-    if cx.parameters.is_empty() && all.iter().any(|problem| problem.kind != Kind::Hidden) {
+    let count = all.iter().filter(|problem| problem.kind != Kind::Hidden).count();
+    let shown = all.iter().map(|problem| summary(problem, cx.now)).collect();
+    let mut answer = Answer::new(Tone::Bad, counted(count, "problem"), shown);
+    if cx.parameters.is_empty() && count > 0 {
         // Print the problems now, because `doctor` takes seconds if hosts are down.
-        if output::write_out(&shown).is_ok() {
-            shown.clear();
+        if let Some(mut page) = cx.page.cloned() {
+            std::mem::take(&mut answer).lay_out(&mut page, "", None);
+            page.print();
+        } else if output::write_out(&answer.text).is_ok() {
+            answer.text.clear();
         }
     }
-    let (faults, advice) = faults_and_advice(&findings(cx).await.findings);
+    let (faults, advice) = faults_and_advice(findings(cx).await.findings);
     if let Some(advice) = advice {
         if all.is_empty() && faults.is_empty() {
-            return Ok(format!("No faults, but {advice}\n"));
+            return Ok(Answer::brief(Tone::Doubtful, format!("No faults, but {advice}\n")));
         }
-        output::fail(&advice);
+        cx.note(&advice);
     }
     Ok(match (&all[..], faults.is_empty()) {
-        ([], true) => "All nodes and instances are healthy.\n".to_owned(),
+        ([], true) => Answer::brief(Tone::Good, "All nodes and instances are healthy.\n".into()),
         ([Problem { kind, reasons, .. }], true) if *kind == Kind::Hidden => {
             let seen = reasons.first().map_or("", |reason| &reason.text);
-            text::lines([format!("No known problems, but {seen}.")])
+            Answer::brief(Tone::Doubtful, text::lines([format!("No known problems, but {seen}.")]))
         }
-        _ => shown + &faults,
+        _ if count == 0 => {
+            let headline = Some((Tone::Bad, counted(faults.len(), "fault")));
+            Answer { headline, findings: faults, ..answer }
+        }
+        _ => Answer { findings: faults, ..answer },
     })
 }
 
@@ -326,7 +435,7 @@ async fn related_problems(cx: Inquiry<'_>, name: &str) -> String {
 }
 
 /// What is wrong with a node. `why` accepts a node name in place of a service name.
-async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
+async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<Answer> {
     let checks: Vec<Value> = cx.list(&format!("/v1/health/node/{}", escape(name))).await?;
     let all: Vec<Problem> = cx.list("/v1/quorate/problems").await?;
     if checks.is_empty() {
@@ -336,8 +445,11 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
         }
         let is_meant = |p: &&Problem| p.kind == Kind::Gone && p.service.eq_ignore_ascii_case(name);
         return match all.iter().find(is_meant) {
-            Some(gone) => Ok(summary(gone, cx.now)),
-            None => without_trace(cx.client, name).await,
+            Some(gone) => {
+                let headline = format!("{name} has no instance left");
+                Ok(Answer::new(Tone::Bad, headline, summary(gone, cx.now)))
+            }
+            None => Ok(Answer::brief(Tone::Doubtful, without_trace(cx.client, name).await?)),
         };
     }
     // Include a service-wide problem if that service has a critical check on this node.
@@ -347,7 +459,7 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
     };
     let Diagnosis { mut findings, is_partial, .. } = quick_findings(cx).await;
     findings.retain(|f| f.nodes.iter().any(|n| n.eq_ignore_ascii_case(name)));
-    let (faults, advice) = faults_and_advice(&findings);
+    let (faults, advice) = faults_and_advice(findings);
     let shown: String = all
         .iter()
         .filter(|problem| match problem.node.as_str() {
@@ -355,15 +467,18 @@ async fn of_node(cx: Inquiry<'_>, name: &str) -> CommandResult<String> {
             node => node.eq_ignore_ascii_case(name),
         })
         .map(|problem| summary(problem, cx.now))
-        .chain([faults])
         .collect();
     let name = printable(name, &[]);
-    Ok(match advice {
-        _ if !shown.is_empty() => shown,
-        _ if is_partial => format!("node {name} has no known problems\n"),
-        Some(advice) => format!("node {name} has no faults, but {advice}\n"),
-        None => format!("node {name} is healthy\n"),
-    })
+    if !shown.is_empty() || !faults.is_empty() {
+        let headline = format!("node {name} has problems");
+        return Ok(Answer { findings: faults, ..Answer::new(Tone::Bad, headline, shown) });
+    }
+    let (tone, state) = match advice {
+        _ if is_partial => (Tone::Doubtful, "has no known problems".to_owned()),
+        Some(advice) => (Tone::Doubtful, format!("has no faults, but {advice}")),
+        None => (Tone::Good, "is healthy".to_owned()),
+    };
+    Ok(Answer::brief(tone, format!("node {name} {state}\n")))
 }
 
 /// Answers `why NAME` if no service or node has that name: says that the node has left the cluster,
@@ -461,11 +576,10 @@ fn summary(p: &Problem, now: Duration) -> String {
 
 /// Describes an instance in a line, and each of its problems in another one.
 fn explain(i: &Instance, now: Duration) -> String {
-    let address = if i.service.address.is_empty() { &i.node.address } else { &i.service.address };
-    let has = |status: &str| i.checks.iter().any(|c| c.status == status);
-    let state = if has("critical") || address.is_empty() || i.left_out.is_some() {
+    let address = i.address();
+    let state = if !i.is_in_dns() {
         "not in DNS"
-    } else if has("warning") {
+    } else if i.has_check("warning") {
         "in DNS, unless dns_config.only_passing is set"
     } else {
         "in DNS"

@@ -34,6 +34,12 @@ pub(crate) const DIR_VARIABLE: &str = "QUORATE_CONFIG_DIR";
 pub(crate) const OVERRIDES_DIR: &str = "/etc/quorate-consul.d";
 /// The file with what `migrate prepare` has found on the host.
 pub(crate) const MIGRATION_RECORD: &str = "/etc/quorate-migration.json";
+/// The settings of quorate's unit on such a host. They are in a drop-in, which an upgrade of
+/// quorate does not replace.
+pub(crate) const UNIT_DROP_IN: &str = "/etc/systemd/system/quorate.service.d/consul.conf";
+/// The environment file of that unit. systemd reads it as root, and does not show its content to
+/// other users, as it would for variables in the unit itself.
+pub(crate) const UNIT_ENVIRONMENT: &str = "/etc/systemd/system/quorate.service.d/consul.env";
 
 /// The settings of an enrolled host. This file is written last, so it marks a complete enrollment.
 pub(crate) const SETTINGS: &str = "cluster.hcl";

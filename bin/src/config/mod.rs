@@ -4,6 +4,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `validate` checks files for a command, and `changes` compares two configurations.
+//! - `upgrade` finds the steps of an upgrade that this host's files need.
 //! - `identity` compares an enrolled host's settings with its files.
 //! - `plan` computes the configuration of the agent.
 //! - `files` reads files, and merges them with flags.
@@ -41,6 +42,7 @@ mod services;
 pub(crate) mod settings;
 pub(crate) mod subject;
 mod table;
+pub(crate) mod upgrade;
 pub(crate) mod validate;
 mod value;
 mod watches;

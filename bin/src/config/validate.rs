@@ -28,6 +28,7 @@ use super::{
     layout::{AGENT_USER, CONFIG_DIR, HOST_TOKEN, SETTINGS, read_text},
     plan::{Mode, Plan},
     settings::{Settings, Watch},
+    upgrade::{self, Step},
 };
 
 /// A problem of a valid configuration.
@@ -83,6 +84,9 @@ pub(crate) fn validate(
     let mut warnings = Vec::from_iter(warnings.into_iter().chain(told).map(Warning::Other));
     warnings.extend(unreadable(&plan, format.is_some_and(|format| !format.is_empty())));
     warnings.extend(identity::warning(&plan).map(Warning::Other));
+    for Step { cause, fix } in upgrade::of_host() {
+        warnings.push(Warning::Other(format!("{cause}; {fix}")));
+    }
     let of_data = [datacenter::check(&plan.agent), identity::check(&plan)];
     let of_data = of_data.into_iter().filter_map(Result::err).map(|e| e.to_string());
     for e in of_data.chain(adoption_obstacle(&plan.agent)) {

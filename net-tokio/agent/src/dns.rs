@@ -22,6 +22,7 @@ mod responder;
 mod server;
 mod truncate;
 mod udp;
+mod upstream;
 
 #[cfg(test)]
 mod tests;

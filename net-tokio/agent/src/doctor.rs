@@ -7,6 +7,7 @@
 //! - `apart` notices that this agent is separated from servers that still run.
 //! - `arrival` warns if this agent has joined but receives no catalog.
 //! - `facts` reads the state of this agent, and `ports` tests the ports of other hosts.
+//! - `repeated` finds what keeps failing here.
 //! - `resolver` reads the settings of this host's resolver.
 //! - `inquiry` examines a name for `quorate why`.
 //! - `datacenters` asks another datacenter about a name, and says why one is silent.
@@ -35,6 +36,7 @@ mod latest;
 mod mesh;
 mod ports;
 mod probes;
+mod repeated;
 mod resolver;
 #[doc(hidden)]
 pub mod routing;
@@ -57,7 +59,7 @@ use quorate_base::{
 use quorate_catalog::{
     doctor::{
         ExplainedFailures, diagnose,
-        observation::{Observation, PROBED, is_observation},
+        observation::{Observation, PROBED, is_about_access, is_observation},
         report::{Reach, Report, Response, Survey, is_expected},
     },
     lead::obstacle,
@@ -406,6 +408,9 @@ impl Doctor {
         let reuse = self.reuse_time().max(MIN_REPORT_REUSE);
         let report = self.own_report(reuse).await.ok_or(io::ErrorKind::Interrupted)?;
         let mut report = Report::clone(&report);
+        if !session.guards_access {
+            report.notices.retain(|notice| !is_about_access(notice));
+        }
         limit(&mut report, MAX_SENT_ITEMS);
         if !session.is_cleared {
             report = report.outside();

@@ -17,7 +17,7 @@ mod providers;
 #[cfg(test)]
 mod tests;
 
-use std::{ops::ControlFlow, time::Duration};
+use std::{ops::ControlFlow, sync::Arc, time::Duration};
 
 use quorate_host::clock::now_ms;
 use serde_json::{Value, json};
@@ -29,6 +29,7 @@ use store::{
     manage::{Manage, Managed},
 };
 
+use crate::catalog::failures::{Activity, Failures};
 use credentials::Usage;
 use error::{LoginError, OidcError};
 use fetch::{Body, JsonRequest, fetch};
@@ -47,9 +48,14 @@ const SERVICE_NAME_ANNOTATION: &str = "consul.hashicorp.com/service-name";
 pub(crate) struct Logins {
     providers: Providers,
     states: States,
+    failures: Arc<Failures>,
 }
 
 impl Logins {
+    pub(crate) fn new(failures: Arc<Failures>) -> Self {
+        Self { failures, ..Self::default() }
+    }
+
     /// Does the IO that the store needs for the request `asked`. The result is either a proof with
     /// which the store continues, or already the response to the request.
     pub(crate) async fn handle(
@@ -57,14 +63,30 @@ impl Logins {
         question: Question,
         asked: &Manage,
     ) -> ControlFlow<Managed, Proof> {
+        let name = question.method.name.clone();
         let Some(step) = Step::at(&asked.path) else {
-            return match self.answer(question).await {
+            let is_login = question.bearer.is_some();
+            let answer = self.answer(question).await;
+            match &answer {
+                // A new or updated auth method also begins without failures.
+                Ok(_) => self.failures.succeed(Activity::Login, name),
+                Err(e) if is_login && e.is_of_provider() => {
+                    self.failures.record(Activity::Login, name, Some(e));
+                }
+                Err(_) => {}
+            }
+            return match answer {
                 Ok(proof) => ControlFlow::Continue(proof),
                 Err(e) => ControlFlow::Break(Managed::failed(e.to_string())),
             };
         };
         let method = question.method;
         let progress = Box::pin(self.step(&method, step, &asked.body)).await;
+        match &progress {
+            Ok(Progress::Identified(_)) => self.failures.succeed(Activity::Login, name),
+            Err(e) if e.is_of_provider() => self.failures.record(Activity::Login, name, Some(e)),
+            _ => {}
+        }
         match progress {
             Ok(Progress::Identified(identity)) => ControlFlow::Continue(Proof { method, identity }),
             Ok(Progress::Begun(answer)) => {
@@ -85,7 +107,7 @@ impl Logins {
             jwt.use_device_client();
         }
         let client = jwt.client.as_ref().ok_or(OidcError::Internal)?;
-        let Self { providers, states } = self;
+        let Self { providers, states, .. } = self;
         let published = providers.get(&jwt.keys, JWKS_TTL).await?;
         let discovery = &published.discovery;
         let flow = Flow { providers, states, method, jwt: &jwt, client, usage, discovery };

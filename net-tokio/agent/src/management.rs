@@ -35,10 +35,11 @@ impl Management {
     pub(crate) fn new(
         local: Arc<LocalServer>,
         replication: Arc<Replication>,
+        logins: Logins,
         keys: Keys,
         domain: String,
     ) -> Self {
-        Self { local, replication, logins: Logins::default(), keys, domain }
+        Self { local, replication, logins, keys, domain }
     }
 
     /// Sends a request to the server in this process.

@@ -33,6 +33,7 @@ use crate::{
     history_sync::HistorySync,
     leader::LeaderClient,
     local_server::{LocalServer, stats::StoreStats},
+    login::Logins,
     management::Management,
     own_host::OwnHost,
     rpc::{keys::Keys, remote::Links},
@@ -101,6 +102,7 @@ impl Store {
         let management = Arc::new(Management::new(
             Arc::clone(&local_server),
             Arc::clone(&replication),
+            Logins::new(Arc::clone(&published.history.failures)),
             keys.clone(),
             domain.clone(),
         ));

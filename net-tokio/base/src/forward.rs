@@ -24,6 +24,10 @@ pub const MAX_FORWARDS: usize = 256;
 /// Largest accepted UDP reply. Longer ones are requested again over TCP.
 const MAX_DATAGRAM_BYTES: usize = 4096;
 
+/// Is told the code with which a DNS server has answered a query, or why it has not answered.
+#[doc(hidden)]
+pub type Observer<'a> = &'a (dyn Fn(SocketAddr, Result<ResponseCode, &io::Error>) + Sync);
+
 /// Sends queries to the recursors.
 #[derive(Debug)]
 pub struct Forwarder {
@@ -43,10 +47,23 @@ impl Forwarder {
     /// rejects the query itself, such as FORMERR. Returns `None` if there is neither, or if too
     /// many queries are waiting.
     pub async fn forward(&self, raw: &[u8], query: &Query) -> Option<Message> {
+        self.forward_observed(raw, query, &|_, _| {}).await
+    }
+
+    /// Like [`Self::forward`], but tells `observe` how each recursor has answered.
+    #[doc(hidden)]
+    pub async fn forward_observed(
+        &self,
+        raw: &[u8],
+        query: &Query,
+        observe: Observer<'_>,
+    ) -> Option<Message> {
         let _slot = self.slots.try_acquire().ok()?;
         let mut complaint = None;
         for &to in &self.recursors {
-            match self.ask(to, raw, query).await {
+            let reply = self.ask(to, raw, query).await;
+            observe(to, reply.as_ref().map(|m| m.metadata.response_code));
+            match reply {
                 Ok(m) => {
                     let code = m.metadata.response_code;
                     match code {

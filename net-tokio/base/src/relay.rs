@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use hickory_proto::op::ResponseCode;
 use quorate_host::{
     fs,
     net::{TcpStream, UdpClient, interface_index, resolver_config, source_for},
@@ -28,7 +29,7 @@ use tokio::{
 };
 use tracing::debug;
 
-use crate::forward::{MAX_FORWARDS, with_random_id};
+use crate::forward::{MAX_FORWARDS, Observer, with_random_id};
 
 /// The file that lists the DNS servers of this host.
 pub const SERVERS: &str = "/etc/resolv.conf";
@@ -69,8 +70,21 @@ impl Relay {
         is_tcp: bool,
         ours: impl Future<Output = Vec<u8>>,
     ) -> Vec<u8> {
+        self.reply_observed(query, is_tcp, ours, &|_, _| {}).await
+    }
+
+    /// Like [`Self::reply`], but tells `observe` how each server has answered. It does not hear of
+    /// a server that another one has overtaken.
+    #[doc(hidden)]
+    pub async fn reply_observed(
+        &self,
+        query: &[u8],
+        is_tcp: bool,
+        ours: impl Future<Output = Vec<u8>>,
+        observe: Observer<'_>,
+    ) -> Vec<u8> {
         if is_reverse(query) {
-            let theirs = self.ask(query, is_tcp).await;
+            let theirs = self.ask(query, is_tcp, observe).await;
             if let Some(reply) = theirs.as_ref().filter(|reply| code(reply) == NO_ERROR) {
                 return reply.clone();
             }
@@ -81,7 +95,7 @@ impl Relay {
         if code(&ours) != REFUSED {
             return ours;
         }
-        self.ask(query, is_tcp).await.unwrap_or(ours)
+        self.ask(query, is_tcp, observe).await.unwrap_or(ours)
     }
 
     /// Resolves the host name of a service. The agent itself asks this query, so it cannot have
@@ -89,15 +103,16 @@ impl Relay {
     /// are asked.
     pub async fn resolve(&self, query: &[u8], stays_here: bool) -> Option<Vec<u8>> {
         let is_wanted = |server| !stays_here || is_here(server);
-        let reply = self.ask_some(query, false, is_wanted).await?;
+        let ask = |is_tcp| self.ask_some(query, is_tcp, is_wanted, &|_, _| {});
+        let reply = ask(false).await?;
         let is_truncated = reply.get(2).is_some_and(|flags| flags & 0x02 != 0);
-        if is_truncated { self.ask_some(query, true, is_wanted).await } else { Some(reply) }
+        if is_truncated { ask(true).await } else { Some(reply) }
     }
 
     /// Relays a query, and returns the first usable reply, or else an error reply. Returns `None`
     /// if no server replies or too many queries are waiting.
-    async fn ask(&self, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
-        self.ask_some(query, is_tcp, |server| !is_here(server)).await
+    async fn ask(&self, query: &[u8], is_tcp: bool, observe: Observer<'_>) -> Option<Vec<u8>> {
+        self.ask_some(query, is_tcp, |server| !is_here(server), observe).await
     }
 
     async fn ask_some(
@@ -105,13 +120,14 @@ impl Relay {
         query: &[u8],
         is_tcp: bool,
         is_wanted: impl Fn(SocketAddr) -> bool,
+        observe: Observer<'_>,
     ) -> Option<Vec<u8>> {
         let _slot = self.slots.try_acquire().ok()?;
         let text = resolver_config().map(String::into_bytes);
         let text = text.unwrap_or_else(|| fs::read(&self.file).unwrap_or_default());
         let mut servers = servers(&String::from_utf8_lossy(&text));
         servers.retain(|server| is_wanted(*server));
-        first_reply(servers, query, is_tcp).await
+        first_reply(servers, query, is_tcp, observe).await
     }
 }
 
@@ -123,7 +139,12 @@ fn is_here(server: SocketAddr) -> bool {
 
 /// Returns the first usable reply. The next server is asked after a failure or [`HEDGE_DELAY`],
 /// while the earlier ones can still answer.
-async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Option<Vec<u8>> {
+async fn first_reply(
+    servers: Vec<SocketAddr>,
+    query: &[u8],
+    is_tcp: bool,
+    observe: Observer<'_>,
+) -> Option<Vec<u8>> {
     let mut servers = servers.into_iter().take(MAX_SERVERS);
     let mut asked = JoinSet::new();
     let mut failed = None;
@@ -134,22 +155,26 @@ async fn first_reply(servers: Vec<SocketAddr>, query: &[u8], is_tcp: bool) -> Op
             let query = query.to_vec();
             asked.spawn(async move {
                 let reply = timeout(TIMEOUT, exchange(server, &query, is_tcp)).await;
-                reply.map_err(io::Error::from).flatten().inspect_err(|error| {
-                    debug!(
-                        text.server = %server, text.error = %error,
-                        "DNS server of this host failed"
-                    );
-                })
+                (server, reply.map_err(io::Error::from).flatten())
             });
         }
-        match timeout(time, asked.join_next()).await {
-            Err(_) => {}
+        let (server, reply) = match timeout(time, asked.join_next()).await {
             Ok(None) => return failed,
-            Ok(Some(Ok(Ok(reply)))) => match code(&reply) {
+            Ok(Some(Ok(done))) => done,
+            Ok(Some(Err(_))) | Err(_) => continue,
+        };
+        observe(server, reply.as_ref().map(|reply| ResponseCode::from_low(code(reply))));
+        match reply {
+            Ok(reply) => match code(&reply) {
                 SERVER_FAILURE | NOT_IMPLEMENTED | REFUSED => failed = Some(reply),
                 _ => return Some(reply),
             },
-            Ok(Some(_)) => {}
+            Err(error) => {
+                debug!(
+                    text.server = %server, text.error = %error,
+                    "DNS server of this host failed"
+                );
+            }
         }
     }
 }

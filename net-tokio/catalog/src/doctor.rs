@@ -11,6 +11,7 @@
 //! - `path` has the steps from a program to a service.
 //! - `reader` decides who may read a finding.
 //! - `repairs` turns observations into findings.
+//! - `repeated` has the findings about what keeps failing.
 //! - `outside` has the part of a report that any member may have.
 //! - `rebuild` corrects the findings of the other modules after `init -restore`.
 //! - `network`, `hosts`, `servers`, `services`, `setup` and `migration` have the rules.
@@ -22,8 +23,11 @@
 //! - `finding` has the result of the rules.
 //! - `observation` has what agents have observed on the path.
 //! - [`report`] has the input of the rules.
+//! - `activity` has the table of what can keep failing, and the rule for that.
 //! - `id` has the table of all kinds of findings.
 
+#[doc(hidden)]
+pub mod activity;
 mod datacenters;
 mod domains;
 mod finding;
@@ -46,6 +50,7 @@ mod rebuild;
 mod records;
 mod refused;
 mod repairs;
+mod repeated;
 pub mod report;
 mod servers;
 mod services;
@@ -59,7 +64,7 @@ use std::collections::BTreeSet;
 use store::manage::ops::HostSummary;
 
 pub use finding::{CHECK_FAILING, DNS_DENIED, Diagnosis, Examination, Finding, listed, merge};
-pub use id::{FindingId, Property, Severity};
+pub use id::{FindingId, Property, Records, Severity};
 pub use mesh::{ExplainedFailures, own_connections};
 pub use network::is_closed_to_all;
 use obstacles::Obstacles;
@@ -77,6 +82,7 @@ pub fn reminders(survey: &Survey) -> Vec<Finding> {
         hosts::reminders(survey),
         outside::reminders(survey),
         repairs::observed(survey, Audience::Reminders),
+        repeated::reminders(survey),
         repairs::maintenance(&survey.view),
     ]
     .concat()
@@ -123,6 +129,7 @@ pub fn diagnose_hosts(
     domains::examine(survey, &mut found);
     setup::examine(survey, &mut found);
     found.extend(repairs::observed(survey, Audience::Findings));
+    repeated::examine(survey, &mut found);
     if is_connected {
         found.extend(mesh::examine(survey, &obstacles, &found));
     }

@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeMap,
+    net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -65,15 +66,11 @@ pub(super) fn record(handle: &AgentHandle, origin: Origin, head: &Parts, reply: 
         (None, None) => return,
     };
     let (token, name) = token_of(handle, head);
-    let from = origin.ip.map_or_else(|| "socket".to_owned(), |ip| ip.to_canonical().to_string());
+    let from = address(origin.ip);
     if !BUDGETS.get().admit(kind, format!("{token} {from}"), &what) {
         return;
     }
-    let ends = ENDS.try_with(|ends| *ends).ok().flatten();
-    let uid = match ends.map(|(client, agent)| Holder::of(client, agent)) {
-        Some(Holder::User(uid)) => Some(uid),
-        _ => None,
-    };
+    let uid = local_user();
     let user = uid.map(|uid| format!(" uid={uid}")).unwrap_or_default();
     // The caller comes first, so that no text of the request can pose as one.
     tracing::info!(
@@ -82,8 +79,22 @@ pub(super) fn record(handle: &AgentHandle, origin: Origin, head: &Parts, reply: 
     );
 }
 
+/// The name of a client's address.
+pub(super) fn address(ip: Option<IpAddr>) -> String {
+    ip.map_or_else(|| "socket".to_owned(), |ip| ip.to_canonical().to_string())
+}
+
+/// The user who has sent the current request, if it has come over TCP from this host.
+pub(super) fn local_user() -> Option<u32> {
+    let (client, agent) = ENDS.try_with(|ends| *ends).ok().flatten()?;
+    match Holder::of(client, agent) {
+        Holder::User(uid) => Some(uid),
+        Holder::Address(_) => None,
+    }
+}
+
 /// The reason, if ACLs or `http_config` have refused the request.
-fn refusal(reply: &Reply) -> Option<String> {
+pub(super) fn refusal(reply: &Reply) -> Option<String> {
     let text = || String::from_utf8_lossy(&reply.body[..reply.body.len().min(REASON_BYTES)]);
     // A transaction reports a missing permission as a conflict.
     let is_refused = reply.status == StatusCode::FORBIDDEN
@@ -92,7 +103,7 @@ fn refusal(reply: &Reply) -> Option<String> {
 }
 
 /// The accessor ID and the name of the request's token, from the agent's ACL replica.
-fn token_of(handle: &AgentHandle, head: &Parts) -> (String, String) {
+pub(super) fn token_of(handle: &AgentHandle, head: &Parts) -> (String, String) {
     let unnamed = |word: &str| (word.to_owned(), String::new());
     let Ok(query) = Query::parse(head.uri.query().unwrap_or_default()) else {
         return unnamed("unknown");

@@ -7,6 +7,7 @@
 //! A module uses only those below it in this list:
 //!
 //! - `server` accepts connections, reads requests and sends replies.
+//! - `failures` counts the requests that fail, for `quorate doctor`.
 //! - `audit` logs registrations and refusals with their caller.
 //! - `api` dispatches a request, after `admission` has restricted read-only clients.
 //! - `migration` forwards it to Consul during a live migration.
@@ -49,6 +50,7 @@ mod call;
 mod compute;
 mod config;
 mod error;
+mod failures;
 mod fields;
 mod forward;
 mod gzip;

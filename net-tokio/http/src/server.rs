@@ -46,7 +46,7 @@ use crate::{
     audit,
     config::HttpConfig,
     error::ApiError,
-    forward, gzip,
+    failures, forward, gzip,
     handlers::{acme, kv::MAX_TREE_BYTES},
     io::{ClientIo, LARGE_RESPONSES},
     memory::{self, HeadMemory},
@@ -306,6 +306,7 @@ async fn listen(listener: Acceptor, api: Arc<Api>, limit: ConnectionLimit) {
             connections.spawn(serve(stream, from, Arc::clone(&api), permit));
         } else {
             count(&api.counters.http_connections_refused);
+            failures::record_connection(&api.handle, from, || stream.user());
             warn(&format!(
                 "http: connection refused: {} (too many are open; see \
                  limits.http_max_conns_per_client, and the limit of open files)",
@@ -476,6 +477,7 @@ async fn respond(api: &Api, from: Peer, head: &Parts, body: Incoming) -> Respons
     };
     if let Peer::Client(origin) | Peer::Proxy(origin) = from {
         audit::record(&api.handle, origin, head, &reply);
+        failures::record(&api.handle, origin.ip, head, &reply);
     }
     tracing::debug!(
         method = %head.method, url = %without_secrets(&head.uri),

@@ -13,7 +13,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_agent::services::{CheckSettings, Found, Local, Outcome, Probe, Source};
+use quorate_agent::{
+    catalog::failures::{Activity, Failures},
+    handle::AgentHandle,
+    services::{CheckSettings, Found, Local, Outcome, Probe, Source},
+};
 use quorate_base::{
     connect::{DialError, Limit, dial},
     persist::{checksum, read_file, replace_file, write_until_saved},
@@ -83,6 +87,7 @@ pub(super) struct Registrar {
     /// `docker` or `nomad`, as in the configuration.
     name: &'static str,
     local: Arc<Local>,
+    failures: Arc<Failures>,
     /// The setting `allowed_services`.
     allowed: Vec<String>,
     state: State,
@@ -107,7 +112,7 @@ impl Registrar {
     /// `dir`. Services with script checks are dropped unless `has_scripts` is true.
     pub(super) fn restore(
         name: &'static str,
-        local: &Arc<Local>,
+        handle: &AgentHandle,
         dir: Option<&Path>,
         settings: CheckSettings,
         has_scripts: bool,
@@ -130,7 +135,8 @@ impl Registrar {
         });
         let registrar = Self {
             name,
-            local: Arc::clone(local),
+            local: Arc::clone(handle.local()),
+            failures: Arc::clone(&handle.history().failures),
             allowed: allowed.to_vec(),
             due: Instant::now(),
             refused: Vec::new(),
@@ -237,6 +243,7 @@ impl Registrar {
             tracing::info!(by = %self.name, addr = %address, "{} connected: {address}", self.name);
             self.is_connected = true;
             self.outage = None;
+            self.failures.succeed(Activity::Discovery, self.name);
             self.due = Instant::now();
             self.state.closed.clear();
             self.open.clear();
@@ -247,6 +254,7 @@ impl Registrar {
     /// are tested periodically instead.
     pub(super) async fn lost(&mut self, why: &str) {
         self.is_connected = false;
+        self.failures.record(Activity::Discovery, self.name, Some(why));
         let outage = self.outage.get_or_insert_with(|| Outage {
             logged: BTreeSet::new(),
             next_test: Instant::now() + 2 * RETRY_INTERVAL,

@@ -15,10 +15,9 @@ use super::{
     changes::{HIDDEN, HostEdit},
     redirect::run,
 };
+use crate::config::layout;
 
-/// The environment file of quorate's unit. systemd reads it as root, and does not show its content
-/// to other users, as it would for variables in the unit itself.
-pub(super) const FILE: &str = "/etc/systemd/system/quorate.service.d/consul.env";
+pub(super) const FILE: &str = layout::UNIT_ENVIRONMENT;
 /// Environment variables that are not copied, because systemd or a shell sets them anew for each
 /// process.
 #[rustfmt::skip]

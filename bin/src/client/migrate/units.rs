@@ -14,6 +14,7 @@ use super::{
     record,
     redirect::run,
 };
+use crate::config::layout;
 
 pub(super) const UNIT: &str = "quorate.service";
 /// The file for [`BARE_UNIT`], which is written only if no package has installed a unit.
@@ -21,8 +22,7 @@ pub(super) const UNIT_FILE: &str = "/etc/systemd/system/quorate.service";
 pub(super) const BARE_UNIT: &str = "# Written by 'quorate migrate prepare'. The settings are in \
     quorate.service.d.\n\n[Unit]\nDescription=quorate agent\n\n[Install]\n\
     WantedBy=multi-user.target\n";
-/// All settings are in a drop-in, which an upgrade of quorate does not replace.
-pub(super) const DROP_IN: &str = "/etc/systemd/system/quorate.service.d/consul.conf";
+pub(super) const DROP_IN: &str = layout::UNIT_DROP_IN;
 /// The directories of systemd units, by precedence. Only the first has the operator's own files.
 const DIRS: [&str; 4] = [
     "/etc/systemd/system",

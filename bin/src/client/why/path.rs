@@ -12,6 +12,7 @@ use quorate_host::net::is_local;
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{
+    answer::Answer,
     attempt::{self, Outcome},
     resolver,
     target::Target,
@@ -22,6 +23,7 @@ use crate::{
         doctor::describe,
         firewall::{Firewall, quote_rules},
         http::Client,
+        page::Tone,
     },
     text::{self, escape, printable},
 };
@@ -112,10 +114,13 @@ fn attribute(trace: &mut Trace, results: &mut Results, target: &Target) {
 }
 
 /// Tests a fixed address, for which there are no other steps.
-pub(super) async fn of_address(target: &Target) -> String {
-    let results = connect_to(target, target.name.clone()).await;
-    let failures: String = results.findings.iter().map(describe).collect();
-    text::lines(results.successes) + failures.as_str()
+pub(super) async fn of_address(target: &Target) -> Answer {
+    let Results { findings, successes, .. } = connect_to(target, target.name.clone()).await;
+    if findings.is_empty() {
+        return Answer::brief(Tone::Good, text::lines(successes));
+    }
+    let headline = format!("The connection to {} fails", target.name);
+    Answer { findings, ..Answer::new(Tone::Bad, headline, text::lines(successes)) }
 }
 
 /// What this command's own connections have shown.
@@ -187,8 +192,7 @@ pub(super) fn name_fault(trace: &Trace) -> Option<String> {
 
 /// Whether nothing is wrong, apart from critical health checks.
 pub(super) fn has_only_checks(trace: &Trace) -> bool {
-    let mut all = trace.steps.iter().flat_map(|step| &step.findings).chain(&trace.findings);
-    all.all(|f| f.is(FindingId::CheckFailing))
+    trace.all_findings().all(|f| f.is(FindingId::CheckFailing))
 }
 
 fn fails(trace: &Trace) -> bool {

@@ -1,8 +1,7 @@
 //! The loop that replicates ACLs, intentions and the mesh CA from the primary datacenter.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use quorate_catalog::doctor::report::{Notice, subject::REPLICATION_FAILED};
 use store::{
     access::Caller,
     manage::ops::{Link, ReadReplication},
@@ -10,16 +9,16 @@ use store::{
 use tokio::time::{Instant, sleep};
 
 use super::{ACL_POLL_INTERVAL, AclResolver};
-use crate::federation::replication::{ReplicationError, ReplicationScope};
+use crate::{
+    catalog::failures::Activity,
+    federation::replication::{ReplicationError, ReplicationScope},
+};
 
 /// Time between two rounds of replication from the primary datacenter.
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(1);
 /// Without a replication token, a secondary datacenter copies only the tokens that its clients use.
 /// This is the time between refreshes of those tokens.
 const USED_TOKENS_INTERVAL: Duration = Duration::from_secs(10);
-
-/// `quorate doctor` reports replication that has been failing for this long.
-const FAILURE_PATIENCE: Duration = Duration::from_secs(30);
 
 /// Logs when replication starts to fail, fails for another reason, or recovers.
 struct ReplicationLogger {
@@ -119,8 +118,7 @@ impl AclResolver {
         let mut rules =
             ReplicationLogger { what: "rules and authorities for connections", last: None };
         let mut latest = None::<Instant>;
-        let mut failing_since = None::<Instant>;
-        let mut _notice = None::<Arc<Notice>>;
+        let failures = &self.published.history.failures;
         for pause in std::iter::once(Duration::ZERO).chain(std::iter::repeat(REPLICATION_INTERVAL))
         {
             sleep(pause).await;
@@ -139,8 +137,7 @@ impl AclResolver {
             let intention_source = if is_too_old || is_partial { None } else { Some(primary) };
             self.replication.set_intention_source(intention_source);
             if !leads {
-                failing_since = None;
-                _notice = None;
+                failures.succeed(Activity::Replication, primary);
                 continue;
             }
             let is_due =
@@ -168,15 +165,7 @@ impl AclResolver {
             // A datacenter without a replication token has its own intentions on purpose.
             let errors = [&tokens.last, &rules.last];
             let error = errors.into_iter().flatten().find(|e| **e != ReplicationError::NoToken);
-            failing_since = error.map(|_| failing_since.unwrap_or_else(Instant::now));
-            let is_lasting = failing_since.is_some_and(|then| then.elapsed() >= FAILURE_PATIENCE);
-            _notice = match error {
-                Some(why) if is_lasting => {
-                    let notice = Notice::about(REPLICATION_FAILED, &why.to_string());
-                    Some(self.published.history.notices.hold(notice))
-                }
-                _ => None,
-            };
+            failures.record(Activity::Replication, primary, error);
         }
     }
 

@@ -36,7 +36,11 @@ use quorate_core::{
 use quorate_host::{clock, sync::Lock as _};
 use tokio::sync::Notify;
 
-use crate::catalog::{events::Filters, notices::Notices};
+use crate::catalog::{
+    events::Filters,
+    failures::{Activity, Failures},
+    notices::Notices,
+};
 use file::File;
 use shares::Shares;
 
@@ -136,6 +140,9 @@ pub struct History {
     pub(crate) shares: Mutex<Shares>,
     /// Other problems that this agent has noticed, which `quorate doctor` reports.
     pub notices: Notices,
+    /// The recent failures of what this agent does repeatedly, which `quorate doctor` reports.
+    #[doc(hidden)]
+    pub failures: Arc<Failures>,
 }
 
 impl History {
@@ -157,6 +164,7 @@ impl History {
             expiring: Mutex::default(),
             shares: Mutex::default(),
             notices: Notices::default(),
+            failures: Arc::default(),
         }
     }
 
@@ -235,7 +243,10 @@ impl History {
         // Locking the log moves the backlog into it.
         drop(self.log());
         let mut file = self.file.locked();
-        file.as_mut().is_none_or(|file| file.save(&self.log))
+        let Some(file) = file.as_mut() else { return true };
+        let is_saved = file.save(&self.log);
+        self.failures.record(Activity::Saving, "the history", file.error.as_ref());
+        is_saved
     }
 
     /// The signal that wakes the saving task when the history has unsaved changes.

@@ -8,10 +8,13 @@ use std::{
 };
 
 use hickory_server::{net::xfer::Protocol, server::Request};
-use quorate_base::{counters::count, relay::Relay, task::BoxFuture};
+use quorate_base::{counters::count, forward::Observer, relay::Relay, task::BoxFuture};
 use quorate_catalog::dns::zone::Transport;
 
-use super::responder::{Other, Responder, ResponderState};
+use super::{
+    responder::{Other, Responder, ResponderState},
+    upstream,
+};
 
 /// Largest accepted query. A question has at most 271 bytes, the rest is EDNS.
 pub(super) const MAX_QUERY_BYTES: usize = 4096;
@@ -102,7 +105,11 @@ pub(super) fn reply_to(
         {
             let relay = Arc::clone(relay);
             let packet = packet.to_vec();
-            Box::pin(async move { relay.reply(&packet, protocol == Protocol::Tcp, ours).await })
+            let failures = Arc::clone(&state.responder.handle.history().failures);
+            Box::pin(async move {
+                let observe: Observer<'_> = &|to, result| upstream::record(&failures, to, result);
+                relay.reply_observed(&packet, protocol == Protocol::Tcp, ours, observe).await
+            })
         }
         _ => Box::pin(ours),
     };

@@ -23,7 +23,7 @@ use hickory_proto::{
 use hickory_server::{net::xfer::Protocol, server::Request};
 use quorate_base::{
     counters::DnsCounters,
-    forward::Forwarder,
+    forward::{Forwarder, Observer},
     relay::{self, Relay},
 };
 use quorate_catalog::{
@@ -47,6 +47,7 @@ use super::{
     encode::encode,
     federation::{Lookup, RemoteDatacenters, settings_in},
     truncate::{fit, limit_bytes},
+    upstream,
 };
 use crate::{
     handle::AgentHandle,
@@ -195,6 +196,9 @@ impl Responder {
 
     /// Replaces the DNS settings for all further queries.
     pub fn set_zone(&self, zone: Zone) {
+        if zone.config.recursors != self.recursors() {
+            upstream::forget(&self.handle.history().failures);
+        }
         self.configured.store(Configured::new(zone));
     }
 
@@ -262,7 +266,11 @@ impl Responder {
             // Recursors are only for those who reach this agent's DNS port.
             Outcome::Forward if other.is_some() => Answer::bare(ResponseCode::Refused),
             Outcome::Forward => {
-                let reply = Box::pin(configured.forwarder.forward(request.as_slice(), query)).await;
+                let failures = &self.handle.history().failures;
+                let observe: Observer<'_> = &|to, result| upstream::record(failures, to, result);
+                let forwarder = &configured.forwarder;
+                let asked = forwarder.forward_observed(request.as_slice(), query, observe);
+                let reply = Box::pin(asked).await;
                 reply.map_or_else(|| Answer::bare(ResponseCode::ServFail), forwarded)
             }
             Outcome::Datacenter(name, unknown) => {

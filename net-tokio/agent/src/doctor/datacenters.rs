@@ -4,7 +4,7 @@ use quorate_base::text::escape;
 use quorate_catalog::{
     dns::meaning::RemoteName,
     doctor::{
-        report::{SERVER_PORT_CLOSED, shortened},
+        report::{SERVER_PORT_CLOSED, abridged, shortened},
         trace::{Barrier, Remote, RemoteInstance},
     },
     view::{Status, View},
@@ -103,8 +103,8 @@ async fn barrier(handle: &AgentHandle, there: &str, error: ProxyConfigError) -> 
         }
         ProxyConfigError::Store(StoreError::NoServer(_)) => Barrier::NoServer,
         ProxyConfigError::Store(StoreError::CutOff(_)) => Barrier::Unreachable,
-        ProxyConfigError::RemoteRefused(_, why) => Barrier::Refused(shortened(why.trim())),
-        other => Barrier::Refused(shortened(&other.to_string())),
+        ProxyConfigError::RemoteRefused(_, why) => Barrier::Refused(abridged(why.trim())),
+        other => Barrier::Refused(abridged(&other.to_string())),
     }
 }
 

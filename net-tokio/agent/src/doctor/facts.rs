@@ -6,7 +6,7 @@ use quorate_base::persist::is_emptied;
 use quorate_catalog::{
     doctor::observation::{OBSERVED, PROBED},
     doctor::report::{
-        Notice, NoticeKind, Report, Snapshots, shortened,
+        Notice, NoticeKind, Report, Snapshots, abridged, shortened,
         subject::{
             CERTIFICATE_EARLY, CERTIFICATE_NOT_LOADED, CONFIG_INVALID, CONFIG_NOT_LOADED,
             DATA_REMOVED, IN_DOUBT, KEY_EXPOSED, NOT_ENFORCED, PROXY_DETACHED, RESTART_REQUIRED,
@@ -29,7 +29,7 @@ use quorate_host::{
 use store::access::{Access, AclState, Kind, Who};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::{datacenters::why_silent, mesh, wire::OPEN_TIMEOUT};
+use super::{datacenters::why_silent, mesh, repeated, wire::OPEN_TIMEOUT};
 use crate::{
     catalog::history::now,
     enrollment::gossip_key_ids,
@@ -112,6 +112,7 @@ pub(super) fn read(
     notices.extend(measured.notices.iter().filter(|n| n.subject == PROBED).cloned());
     let observed = mesh::observations(handle).into_iter().chain(resolver.token_observations());
     notices.extend(observed.map(|seen| seen.notice(OBSERVED)));
+    notices.extend(repeated::notices(handle));
     if handle.own_host().is_enrolled() && started.elapsed() < STARTUP_TIME {
         notices.insert(Notice::about(STARTING, ""));
     }
@@ -142,7 +143,7 @@ pub(super) fn read(
         let settings = tls.certificates.current();
         settings.verify_outgoing && (settings.verify_incoming || !handle.info.role.is_server())
     };
-    let expiry = |tls: &Arc<Certificates>| Some((tls.time_left()?, shortened(&tls.warning()?)));
+    let expiry = |tls: &Arc<Certificates>| Some((tls.time_left()?, abridged(&tls.warning()?)));
     let snapshots = handle.local_server().stats.snapshots().map(|stats| Snapshots {
         interval: config.snapshot_interval.as_secs(),
         age: now().saturating_sub(stats.last_success).min(started.elapsed().as_secs()),
@@ -150,7 +151,7 @@ pub(super) fn read(
     let anonymous = resolver.somebody(&store::access::Caller::Anybody);
     Report {
         notices: notices.into_iter().collect(),
-        join_error: history.cut_off().map(|(_, why)| shortened(without_output(&why))),
+        join_error: history.cut_off().map(|(_, why)| abridged(without_output(&why))),
         snapshots,
         is_enrolled: handle.own_host().is_enrolled(),
         lacks_gossip_key: keys.get().is_none(),

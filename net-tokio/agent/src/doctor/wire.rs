@@ -6,7 +6,7 @@ use std::{io, net::SocketAddr, time::Duration};
 use quorate_base::task::BoxFuture;
 use quorate_catalog::doctor::{
     observation::Obstacle,
-    report::{Reach, shortened},
+    report::{Reach, abridged},
 };
 use quorate_certificates::tls::words;
 use quorate_core::{Label, NodeId, signed::Signature};
@@ -67,6 +67,10 @@ struct SessionRequest {
     /// Whether the sender wants the whole report, and will answer a challenge for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_server: bool,
+    /// Whether the sender shows failing logins and requests only to administrators of ACLs. Version
+    /// 0.7 does not know them, and would pass them on to every operator.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    guards_access: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -96,7 +100,7 @@ impl From<Reach> for OpenError {
 /// Converts an IO error that occurred after the TCP connection was established.
 impl From<io::Error> for OpenError {
     fn from(e: io::Error) -> Self {
-        Self { reach: Reach::Rejected, text: shortened(&words(&e)), shortage: None }
+        Self { reach: Reach::Rejected, text: abridged(&words(&e)), shortage: None }
     }
 }
 
@@ -108,6 +112,8 @@ pub(super) struct Session {
     pub(super) key: Option<u32>,
     /// On an accepted connection: whether the other agent may have the whole report.
     pub(super) is_cleared: bool,
+    /// See [`SessionRequest::guards_access`].
+    pub(super) guards_access: bool,
 }
 
 impl Session {
@@ -119,11 +125,14 @@ impl Session {
         expect: impl FnOnce(u64) -> T,
     ) -> io::Result<(Self, Option<T>)> {
         let is_cleared = !handle.own_host().enforces_hosts();
-        let mut session = Self { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared };
-        let SessionRequest { to, nonce, is_scrape, key, is_server } =
+        let guards_access = false;
+        let mut session =
+            Self { rd, wr, nonce: 0, is_scrape: false, key: None, is_cleared, guards_access };
+        let SessionRequest { to, nonce, is_scrape, key, is_server, guards_access } =
             session.receive(MAX_MESSAGE_BYTES).await?;
         session.is_scrape = is_scrape;
         session.key = key;
+        session.guards_access = guards_access;
         if to != handle.info.id {
             session.send(&Greeting { clock_ms: None, challenge: None }).await?;
             return Err(io::ErrorKind::NotFound.into());
@@ -250,6 +259,7 @@ impl Dialer {
         let is_test = kind == SessionKind::DatagramTest;
         let is_scrape = kind == SessionKind::Metrics;
         let is_server = kind == SessionKind::Report && self.handle.info.role.is_server();
+        let guards_access = kind == SessionKind::Report;
         let key = if let SessionKind::FetchKey(id) = kind { Some(id) } else { None };
         let begin = move |own: Self, stream| -> BoxFuture<'static, _> {
             Box::pin(async move {
@@ -259,10 +269,13 @@ impl Dialer {
                 let (rd, wr) =
                     link::begin(plain, label, keys.as_ref(), Purpose::Everything, None).await?;
                 let nonce = random::u64().map_err(|_| Reach::Unknown)?;
-                let mut session = Session { rd, wr, nonce, is_scrape, key, is_cleared: false };
+                let mut session =
+                    Session { rd, wr, nonce, is_scrape, key, is_cleared: false, guards_access };
                 let sent = now_ms();
                 let nonce = is_test.then_some(nonce);
-                session.send(&SessionRequest { to, nonce, is_scrape, key, is_server }).await?;
+                let request =
+                    SessionRequest { to, nonce, is_scrape, key, is_server, guards_access };
+                session.send(&request).await?;
                 let Greeting { clock_ms, challenge } = session.receive(MAX_MESSAGE_BYTES).await?;
                 let text = "another agent answers there".into();
                 let theirs =

@@ -48,6 +48,13 @@ pub(crate) enum LoginError {
     Annotation(FetchError),
 }
 
+impl LoginError {
+    /// Whether the provider is at fault, and not the bearer token, which anybody can make up.
+    pub(super) const fn is_of_provider(&self) -> bool {
+        matches!(self, Self::NoKeys(_) | Self::Review(_) | Self::Annotation(_))
+    }
+}
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum KeySourceError {
     #[error("error parsing public key JWTValidationPubKeys[{0}]: {1}")]
@@ -115,6 +122,28 @@ pub(crate) enum OidcError {
 }
 
 impl OidcError {
+    /// Whether the provider or the auth method needs a repair. The other errors are caused by the
+    /// person who logs in, such as by declining, or by taking too long.
+    pub(super) const fn is_of_provider(&self) -> bool {
+        match self {
+            Self::Refused { advice, .. } => !advice.is_empty(),
+            Self::OtherSubject
+            | Self::WithheldClaim
+            | Self::NoDeviceFlow
+            | Self::IdToken(_)
+            | Self::Unreachable(_)
+            | Self::Discovery(_)
+            | Self::Missing(_)
+            | Self::UnsafeUrl(_) => true,
+            Self::Unconfirmed
+            | Self::NoClientNonce
+            | Self::TooFast
+            | Self::State
+            | Self::OtherIssuer
+            | Self::Internal => false,
+        }
+    }
+
     /// The HTTP status. A client of the device flow keeps polling after 202, 429 and 502.
     pub(super) const fn status(&self) -> u16 {
         match self {

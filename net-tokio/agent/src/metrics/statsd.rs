@@ -15,7 +15,7 @@ use super::{
     intervals::INTERVAL,
     snapshot::{OF_PAIRS, PREFIX, Snapshot, Sources, labels},
 };
-use crate::{handle::AgentHandle, samples::Value};
+use crate::{catalog::failures::Activity, handle::AgentHandle, samples::Value};
 
 /// Maximum size of a packet, as in Consul.
 const PACKET_BYTES: usize = 1400;
@@ -69,6 +69,10 @@ pub async fn report(handle: AgentHandle, sources: Sources, config: Telemetry) {
         pairs = now.pairs;
         statsd.send(config.statsd.as_deref(), &plain).await;
         dogstatsd.send(config.dogstatsd.as_deref(), &tagged).await;
+        for (to, receiver) in [(&config.statsd, &statsd), (&config.dogstatsd, &dogstatsd)] {
+            let Some(to) = to else { continue };
+            handle.history().failures.record(Activity::Telemetry, to, receiver.problem.as_ref());
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 use quorate_catalog::{
     doctor::{
         observation::{OBSERVED, Observation},
-        report::{Notice, NoticeKind, shortened},
+        report::{Notice, NoticeKind, abridged},
     },
     record::{CheckStatus, HOST_PROXY, PROXY, ServiceRecord},
     topics::Topic,
@@ -298,7 +298,7 @@ impl SetupWatch {
     async fn tell(&mut self, setup: &Setup, optional: &BTreeSet<String>) {
         let missing = || setup.problems.iter().filter(|(name, _)| !optional.contains(*name));
         let hold = |(service, why): (&String, &String)| {
-            let seen = Observation::LeftOut { service: service.clone(), error: shortened(why) };
+            let seen = Observation::LeftOut { service: service.clone(), error: abridged(why) };
             self.handle.history().notices.hold(seen.notice(OBSERVED))
         };
         self._left_out = missing().map(hold).collect();

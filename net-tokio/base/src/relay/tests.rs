@@ -54,7 +54,7 @@ async fn server(code: Option<ResponseCode>) -> SocketAddr {
 
 async fn ask(servers: &[SocketAddr]) -> Option<Vec<u8>> {
     let query = query("example.com.");
-    timeout(SOON, first_reply(servers.to_vec(), &query, false)).await.unwrap()
+    timeout(SOON, first_reply(servers.to_vec(), &query, false, &|_, _| {})).await.unwrap()
 }
 
 #[tokio::test]
@@ -73,7 +73,10 @@ async fn queries_and_replies_are_not_changed() {
         stream.write_u16(reply.len().try_into().unwrap()).await.unwrap();
         stream.write_all(&reply).await.unwrap();
     });
-    assert_eq!(timeout(SOON, first_reply(vec![addr], &sent, true)).await.unwrap(), want);
+    assert_eq!(
+        timeout(SOON, first_reply(vec![addr], &sent, true, &|_, _| {})).await.unwrap(),
+        want
+    );
 }
 
 #[tokio::test]

@@ -7,10 +7,7 @@ use super::{
     name::DnsReply,
     path::{DESTINATIONS_PROXY, Evidence, INSTANCES, NAME},
     repairs::argument,
-    report::{
-        Survey,
-        subject::{PRIMARY_REFUSES, REPLICATION_FAILED},
-    },
+    report::{Survey, subject::PRIMARY_REFUSES},
 };
 
 /// What the local agent has found out about a name in another datacenter.
@@ -62,7 +59,6 @@ pub enum Barrier {
 pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
     for (m, report) in survey.reports() {
         found.extend(report.details(PRIMARY_REFUSES).map(|why| unconfirmed(why).on(m)));
-        found.extend(report.details(REPLICATION_FAILED).map(|why| not_copied(why).on(m)));
     }
 }
 
@@ -72,17 +68,6 @@ fn unconfirmed(why: &str) -> Finding {
                servers here. If it refuses, or has new addresses, run 'quorate invite \
                -datacenter=NAME' there, and 'quorate join' with that invitation on a server here";
     Finding::new(FindingId::PrimaryRefuses, cause, fix)
-}
-
-fn not_copied(why: &str) -> Finding {
-    let cause = format!(
-        "changes of tokens and intentions in the primary datacenter do not arrive here: {why}"
-    );
-    let fix = "let the servers reach the primary datacenter, and run 'quorate doctor' there; if it \
-               refuses the token of a datacenter that was set up by hand, run 'quorate acl \
-               set-agent-token replication SECRET' on each server here, with a global management \
-               token";
-    Finding::new(FindingId::ReplicationFailed, cause, fix)
 }
 
 impl Remote {

@@ -17,6 +17,26 @@ pub enum Severity {
     Advice,
 }
 
+/// A kind of the cluster's records, whose changes the journal has.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Records {
+    /// Which tokens exist.
+    Tokens,
+    /// The policies and roles of tokens, and their rules.
+    Rules,
+    /// Intentions.
+    Intentions,
+    /// Config entries, which configure proxies.
+    Config,
+    /// The CA of the service mesh.
+    Ca,
+    /// Prepared queries.
+    Queries,
+    /// The services and checks of external nodes.
+    External,
+}
+
 /// What other rules need to know about a kind of finding.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,6 +46,9 @@ pub enum Property {
     /// The finding explains this symptom. A host with the finding is not reported for the symptom,
     /// whose repair would not help.
     Causes(FindingId),
+
+    /// A change of these records can cause the finding, so `why` shows their recent changes.
+    Follows(Records),
 
     /// The programs of the host cannot resolve names, even if its agent answers DNS queries.
     StopsResolver,
@@ -103,6 +126,7 @@ macro_rules! findings {
             const fn properties(self) -> &'static [Property] {
                 use FindingId::*;
                 use Property::*;
+                use Records::*;
                 match self {
                     $($variant => &[$($property),*],)*
                 }
@@ -113,26 +137,31 @@ macro_rules! findings {
 
 // Each row has the variant, the ID, the severity and the properties. The rows are sorted by ID.
 findings! {
+    AccessFailing "access-failing" Fault [AlsoAdvice, RevealsClientTokens];
     AclStale "acl-stale" Fault [];
     AddressReused "address-reused" Fault [Absence];
     AddressUnreachable "address-unreachable" Fault [Absence, FixNamesPort];
-    AddressUnusable "address-unusable" Fault [];
+    AddressUnusable "address-unusable" Fault [Follows(External)];
     AdoptionUnfinished "adoption-unfinished" Advice [];
     AgentDown "agent-down" Fault [Absence];
-    AgentToken "agent-token" Fault [StopsDns, Causes(DnsDenied)];
+    AgentToken "agent-token" Fault [StopsDns, Causes(DnsDenied), Follows(Tokens)];
     AgentTokenExpiring "agent-token-expiring" Advice [];
     AgentTooOld "agent-too-old" Advice [];
     BootstrapMismatch "bootstrap-mismatch" Fault [];
     BootstrapUnset "bootstrap-unset" Fault [];
-    CallerUnidentified "caller-unidentified" Fault [AlsoAdvice, RevealsIntentions];
+    CallerUnidentified "caller-unidentified" Fault [
+        AlsoAdvice, RevealsIntentions, Follows(Intentions)
+    ];
     CatalogMissing "catalog-missing" Fault [StopsDns];
     CertificateExpired "certificate-expired" Fault [];
     CertificateExpiring "certificate-expiring" Advice [];
     CertificateNotLoaded "certificate-not-loaded" Fault [];
-    CertificateNotRenewed "certificate-not-renewed" Fault [StopsProxyOfService];
+    CertificateNotRenewed "certificate-not-renewed" Fault [
+        StopsProxyOfService, Follows(Tokens), Follows(Rules), Follows(Ca)
+    ];
     CertificateNotValidYet "certificate-not-valid-yet" Fault [];
     CertificateNotWritten "certificate-not-written" Fault [];
-    CheckFailing "check-failing" Fault [OfServices];
+    CheckFailing "check-failing" Fault [OfServices, Follows(External)];
     CleanupPending "cleanup-pending" Fault [];
     ClientToken "client-token" Advice [RevealsClientTokens];
     ClockSkew "clock-skew" Fault [];
@@ -147,7 +176,7 @@ findings! {
     DiskFull "disk-full" Fault [StopsSnapshots];
     DiskLow "disk-low" Advice [];
     DiskSlow "disk-slow" Fault [];
-    DnsDenied "dns-denied" Advice [];
+    DnsDenied "dns-denied" Advice [Follows(Rules)];
     DnsDisabled "dns-disabled" Fault [StopsResolver, Causes(DnsNotForwarded)];
     DnsNotForwarded "dns-not-forwarded" Advice [StopsResolver];
     DnsUnreachable "dns-unreachable" Fault [StopsResolver, FixNamesPort, Causes(DnsNotForwarded)];
@@ -159,10 +188,10 @@ findings! {
     FormerServer "former-server" Fault [];
     GossipKeyExposed "gossip-key-exposed" Fault [];
     GossipKeyMismatch "gossip-key-mismatch" Fault [Absence, RejoinIfEnrolled];
-    GossipRefused "gossip-refused" Fault [RemovesInstances];
+    GossipRefused "gossip-refused" Fault [RemovesInstances, Follows(Rules)];
     GrpcOpen "grpc-open" Advice [];
     HandshakeFailed "handshake-failed" Fault [Absence];
-    HostDenied "host-denied" Fault [StopsDns, StopsProxy, StopsAnnouncing];
+    HostDenied "host-denied" Fault [StopsDns, StopsProxy, StopsAnnouncing, Follows(Rules)];
     HostExhausted "host-exhausted" Fault [
         Causes(DnsNotForwarded), Causes(DnsUnreachable), Causes(VirtualIpsUnreachable)
     ];
@@ -172,30 +201,31 @@ findings! {
     HostNotMoved "host-not-moved" Advice [];
     HostToken "host-token" Fault [
         Absence, Rejoin, StopsDns, StopsProxy, StopsAnnouncing, Causes(AgentToken),
-        Causes(DnsDenied), Causes(ProxyDown)
+        Causes(DnsDenied), Causes(ProxyDown), Follows(Tokens), Follows(Rules)
     ];
     HostUnreachable "host-unreachable" Fault [Absence];
     HostsNotEnforced "hosts-not-enforced" Advice [];
     HttpOpen "http-open" Advice [];
     InDoubt "in-doubt" Advice [];
     InMaintenance "in-maintenance" Fault [];
-    IntentionDenies "intention-denies" Fault [AlsoAdvice, RevealsIntentions];
+    IntentionDenies "intention-denies" Fault [AlsoAdvice, RevealsIntentions, Follows(Intentions)];
     Isolated "isolated" Fault [StopsCatalog];
     JoinFailed "join-failed" Fault [Absence, RejoinIfEnrolled];
+    KeepsFailing "keeps-failing" Fault [AlsoAdvice];
     LeftCluster "left-cluster" Fault [];
     LimitReached "limit-reached" Fault [];
     ListensElsewhere "listens-elsewhere" Fault [];
     MemberFailed "member-failed" Fault [];
-    MeshFailing "mesh-failing" Fault [];
+    MeshFailing "mesh-failing" Fault [Follows(Config), Follows(Ca)];
     MigrationCopyFailed "migration-copy-failed" Fault [];
     MixedVersions "mixed-versions" Advice [];
     Mtu "mtu" Fault [StopsCatalog];
-    NameNotAnswered "name-not-answered" Fault [];
-    NameUnknown "name-unknown" Fault [];
+    NameNotAnswered "name-not-answered" Fault [Follows(Rules), Follows(Queries)];
+    NameUnknown "name-unknown" Fault [Follows(Queries), Follows(External)];
     NoAnswer "no-answer" Fault [Absence];
     NoFailureTolerance "no-failure-tolerance" Advice [];
     NoGossipKey "no-gossip-key" Advice [];
-    NoInstance "no-instance" Fault [];
+    NoInstance "no-instance" Fault [Follows(External)];
     NoLeader "no-leader" Fault [];
     NoReply "no-reply" Advice [];
     NoServer "no-server" Advice [];
@@ -207,14 +237,16 @@ findings! {
     NotListening "not-listening" Fault [];
     OldGossipKey "old-gossip-key" Advice [];
     PacketLoss "packet-loss" Fault [StopsCatalog];
-    PermissionDenied "permission-denied" Fault [];
+    PermissionDenied "permission-denied" Fault [Follows(Rules)];
     PortBlocked "port-blocked" Fault [StopsCatalog, FixNamesPort];
     PortDiffers "port-differs" Advice [];
     PrimaryRefuses "primary-refuses" Fault [Causes(ReplicationFailed)];
     ProxyDetached "proxy-detached" Fault [StopsProxy];
     ProxyDown "proxy-down" Fault [OfServices];
-    ProxyPort "proxy-port" Fault [];
-    ProxyToken "proxy-token" Fault [RejoinIfEnrolled, StopsProxy, Causes(ProxyDown)];
+    ProxyPort "proxy-port" Fault [Follows(Config)];
+    ProxyToken "proxy-token" Fault [
+        RejoinIfEnrolled, StopsProxy, Causes(ProxyDown), Follows(Tokens)
+    ];
     QuorumLost "quorum-lost" Fault [Absence];
     RekeyingUnfinished "rekeying-unfinished" Advice [];
     ReloadFailed "reload-failed" Fault [];
@@ -230,10 +262,12 @@ findings! {
     ScriptsOpen "scripts-open" Advice [];
     ServerLagging "server-lagging" Fault [];
     ServersMissing "servers-missing" Fault [];
-    ServiceLeftOut "service-left-out" Fault [];
-    ServiceNotAnnounced "service-not-announced" Fault [RemovesInstances];
-    ServiceUnreachable "service-unreachable" Fault [];
-    SidecarHeld "sidecar-held" Fault [];
+    ServiceLeftOut "service-left-out" Fault [Follows(Tokens), Follows(Rules), Follows(Ca)];
+    ServiceNotAnnounced "service-not-announced" Fault [
+        RemovesInstances, Follows(Tokens), Follows(Rules)
+    ];
+    ServiceUnreachable "service-unreachable" Fault [Follows(External)];
+    SidecarHeld "sidecar-held" Fault [Follows(Config)];
     SnapshotFailed "snapshot-failed" Fault [];
     SnapshotOverdue "snapshot-overdue" Fault [];
     SnapshotsNotCopied "snapshots-not-copied" Advice [];
@@ -241,11 +275,12 @@ findings! {
     SplitCluster "split-cluster" Fault [];
     TokenUnreadable "token-unreadable" Fault [];
     TokensExposed "tokens-exposed" Fault [];
+    UpgradeStep "upgrade-step" Advice [];
     UserUnknown "user-unknown" Fault [];
     VirtualIpsUnreachable "virtual-ips-unreachable" Fault [];
     VoterUnknown "voter-unknown" Fault [];
     WanUnreachable "wan-unreachable" Fault [Causes(ReplicationFailed)];
-    WatchFailed "watch-failed" Fault [];
+    WatchFailed "watch-failed" Fault [Follows(Tokens), Follows(Rules)];
     WebProxy "web-proxy" Advice [];
 }
 

@@ -6,7 +6,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use super::report::{Notice, NoticeKind, Survey};
+use super::{
+    activity::Repeated,
+    id::Property,
+    report::{Notice, NoticeKind, Survey},
+};
 use crate::view::Member;
 
 /// The subject of a notice with the result of a probe, which takes time to repeat.
@@ -181,6 +185,8 @@ pub enum Observation {
     PortClosed(ClosedPort),
     /// The instance with this ID listens only for UDP, so a TCP probe says nothing about it.
     UdpOnly { id: String },
+    /// An activity of the agent keeps failing.
+    Repeated(Repeated),
 }
 
 impl Observation {
@@ -209,6 +215,14 @@ impl Observation {
 /// Whether a notice carries an [`Observation`].
 pub fn is_observation(notice: &Notice) -> bool {
     notice.kind == NoticeKind::Unknown && [PROBED, OBSERVED].contains(&notice.subject.as_str())
+}
+
+/// Whether a notice tells of repeated failures that only administrators of ACLs may know of.
+pub fn is_about_access(notice: &Notice) -> bool {
+    let Ok(Observation::Repeated(repeated)) = serde_json::from_str(&notice.detail) else {
+        return false;
+    };
+    repeated.activity.row().id.has(Property::RevealsClientTokens)
 }
 
 /// The observations of all agents, each with its agent.

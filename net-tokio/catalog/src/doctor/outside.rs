@@ -63,6 +63,9 @@ fn is_public(notice: &Notice) -> bool {
 
 /// Whether an observation explains what happens to connections from other hosts.
 const fn is_on_path(seen: &Observation) -> bool {
+    if let Observation::Repeated(repeated) = seen {
+        return repeated.activity.row().is_observable;
+    }
     matches!(
         seen,
         Observation::Domain { .. }

@@ -29,18 +29,16 @@ impl Reader<'_> {
     }
 
     /// A report without the observations whose findings are not [meant](Self::is_addressed) for
-    /// this reader.
+    /// this reader, or name a service that has left the catalog and that the reader may not read.
     pub fn addressed_part(&self, report: &Report) -> Report {
         let mut part = report.clone();
-        if !self.who.may_whole(Whole::Acl, Access::Read) {
-            part.notices.retain(|notice| {
-                !matches!(
-                    serde_json::from_str(&notice.detail),
-                    Ok(Observation::ClientTokenExpires { .. }
-                        | Observation::ClientTokenRefused { .. })
-                )
-            });
-        }
+        part.notices.retain(|notice| match serde_json::from_str(&notice.detail) {
+            Ok(Observation::ClientTokenExpires { .. } | Observation::ClientTokenRefused { .. }) => {
+                self.who.may_whole(Whole::Acl, Access::Read)
+            }
+            Ok(Observation::Repeated(repeated)) => self.may_read(&repeated.finding()),
+            _ => true,
+        });
         part
     }
 

@@ -43,6 +43,8 @@ fn audience(m: &Member, seen: &Observation) -> Audience {
             Audience::Paths
         }
         Observation::LeftOut { .. } | Observation::Unanswered { .. } => Audience::Paths,
+        // The module `repeated` decides where `doctor` shows these.
+        Observation::Repeated(_) => Audience::Paths,
         _ => Audience::Findings,
     }
 }
@@ -192,6 +194,7 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         .about(service),
         Observation::Denied(denial) => denied(denial),
         Observation::PortClosed(port) => closed(port),
+        Observation::Repeated(repeated) => repeated.finding(),
         Observation::HungUp { source, destination } => Finding::new(
             FindingId::NoReply,
             format!(

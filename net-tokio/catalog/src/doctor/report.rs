@@ -124,6 +124,20 @@ pub fn shortened(text: &str) -> String {
     text.chars().take(256).collect()
 }
 
+/// An error message of at most 512 characters. A longer one loses its middle, because a message
+/// begins with what has happened, and ends with what to do.
+#[doc(hidden)]
+pub fn abridged(text: &str) -> String {
+    const HEAD: usize = 200;
+    const GAP: &str = " ... ";
+    const TAIL: usize = 512 - HEAD - GAP.len();
+    let length = text.chars().count();
+    if length <= HEAD + GAP.len() + TAIL {
+        return text.to_owned();
+    }
+    text.chars().take(HEAD).chain(GAP.chars()).chain(text.chars().skip(length - TAIL)).collect()
+}
+
 /// Values of `Notice::subject` that name the type of a problem. They go with the kind
 /// [`NoticeKind::Unknown`], so that version 0.5.0 ignores them. Most are also the ID under which
 /// `quorate doctor` shows the problem.
@@ -183,9 +197,6 @@ pub mod subject {
     /// The leader of a secondary datacenter cannot confirm its link with the primary datacenter.
     /// The notice's detail is the error, with the repair.
     pub const PRIMARY_REFUSES: &str = FindingId::PrimaryRefuses.as_str();
-    /// A secondary datacenter cannot copy the ACLs and intentions of the primary datacenter. The
-    /// notice's detail is the error.
-    pub const REPLICATION_FAILED: &str = FindingId::ReplicationFailed.as_str();
     /// A server has refused the token of a running agent. The notice's detail is that agent's node
     /// name, in lower case. `quorate doctor` shows the problem as `host-token`.
     pub const HOST_REFUSED: &str = "host-refused";
@@ -211,9 +222,15 @@ impl Notice {
         Self::new(NoticeKind::Unknown, subject, detail)
     }
 
-    /// Creates a notice. A long subject or detail is truncated.
+    /// Creates the notice that the watch of an API `path` fails.
+    #[doc(hidden)]
+    pub fn of_watch(path: &str, why: &str) -> Self {
+        Self::about(subject::WATCH_FAILED, &format!("{path:.128}\n{why}"))
+    }
+
+    /// Creates a notice. A long subject or detail is shortened.
     pub fn new(kind: NoticeKind, subject: &str, detail: &str) -> Self {
-        Self { kind, subject: shortened(subject), detail: shortened(detail) }
+        Self { kind, subject: shortened(subject), detail: abridged(detail) }
     }
 }
 

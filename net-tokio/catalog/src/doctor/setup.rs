@@ -5,6 +5,7 @@
 //! These rules run last, because no other rule depends on their results.
 
 use super::{
+    activity::{Activity, Repeated},
     finding::Finding,
     id::{FindingId, Property},
     report::{
@@ -81,9 +82,9 @@ fn token(report: &Report) -> Option<Finding> {
 fn watches(report: &Report) -> impl Iterator<Item = Finding> {
     report.details(WATCH_FAILED).filter_map(|detail| {
         let (path, why) = detail.split_once('\n')?;
-        let fix = "correct its token or its handler, and run 'quorate reload'; an unchanged watch \
-                   runs at the next change. The log has the error: journalctl -u quorate -g watch";
-        Some(Finding::new(FindingId::WatchFailed, format!("the watch of {path} fails: {why}"), fix))
+        let subject = path.to_owned();
+        let error = why.to_owned();
+        Some(Repeated { activity: Activity::Watch, subject, service: None, error }.finding())
     })
 }
 

@@ -8,11 +8,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use store::access::{Access, Kind, Whole};
 
-pub use super::{
-    datacenters::{Barrier, Remote, RemoteInstance},
-    name::DnsReply,
-};
 use super::{
+    activity::Activity,
     finding::{Finding, SET_DNS_TOKEN, listed, merge},
     id::{FindingId, Property, Severity},
     name,
@@ -21,6 +18,10 @@ use super::{
     path::{Evidence, INSTANCES, Route, StepResult},
     reader::Reader,
     report::{Reach, Response, Survey, is_networked},
+};
+pub use super::{
+    datacenters::{Barrier, Remote, RemoteInstance},
+    name::DnsReply,
 };
 use crate::{
     dns::meaning::Meaning,
@@ -140,6 +141,13 @@ pub struct Trace {
     pub ports: Vec<ExpectedPort>,
     /// What no probe and no health check has shown to work.
     pub untested: Vec<String>,
+}
+
+impl Trace {
+    /// The findings of all steps, in their order, and then the others.
+    pub fn all_findings(&self) -> impl Iterator<Item = &Finding> {
+        self.steps.iter().flat_map(|step| &step.findings).chain(&self.findings)
+    }
 }
 
 /// Follows the path for a name. `found` has the findings of `doctor` that `reader` may read.
@@ -429,6 +437,11 @@ fn route<'a>(known: &Evidence<'a>, asked: &'a Inquiry, reader: Reader<'_>) -> Ro
     };
     if let (Meaning::Outside, Some(own)) = (&asked.meaning, view.local()) {
         route.name_faults.extend(known.on(own, |f| f.is(FindingId::DomainDiffers)));
+        let is_upstream = |seen: &Observation| match seen {
+            Observation::Repeated(repeated) => repeated.activity == Activity::UpstreamDns,
+            _ => false,
+        };
+        route.name_faults.splice(..0, known.described(own, is_upstream));
     }
     route
 }

@@ -13,7 +13,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 fn start(dir: Option<&Path>) -> Registrar {
     let (handle, _) = AgentHandle::new(info(), view(20), AccessConfig::default());
-    Registrar::restore("docker", handle.local(), dir, CheckSettings::default(), false, &[])
+    Registrar::restore("docker", &handle, dir, CheckSettings::default(), false, &[])
 }
 
 /// Registers a container with one service. The address for its port test is invalid (`nowhere`), so

@@ -36,7 +36,8 @@ pub(super) struct File {
     dir: PathBuf,
     /// The file's size in bytes. `None` if the file has to be rewritten.
     size: Option<usize>,
-    has_failed: bool,
+    /// Why the last write has failed.
+    pub(super) error: Option<String>,
 }
 
 type Entry = (Key, Option<Change>);
@@ -71,7 +72,7 @@ impl File {
         let path = dir.join(NAME);
         let mut log = Log::default();
         log.is_saved = true;
-        let file = Self { dir, size: None, has_failed: false };
+        let file = Self { dir, size: None, error: None };
         let read = read_file(&path, MAX_BYTES).inspect_err(|e| {
             let kept = set_aside(&path);
             tracing::warn!(error = %e, "the history begins anew: {e} ({kept})");
@@ -124,13 +125,13 @@ impl File {
             None => replace_file(&self.dir, NAME, &out, true).map_err(|e| e.to_string()),
         };
         if let Err(e) = &done
-            && !self.has_failed
+            && self.error.is_none()
         {
             tracing::warn!(error = %e, "the history is not saved: {e}");
         }
-        self.has_failed = done.is_err();
         self.size = done.is_ok().then_some(size.unwrap_or(0) + out.len());
-        done.is_ok()
+        self.error = done.err();
+        self.error.is_none()
     }
 
     fn append(&self, bytes: &[u8]) -> io::Result<()> {

@@ -1,0 +1,267 @@
+//! What an agent does again and again, and the one rule that says when such an activity keeps
+//! failing.
+//!
+//! An activity *keeps failing* for a subject, such as one DNS server, if it has failed several
+//! times without a success or a long pause in between. To report a further kind of failure, add a
+//! row to [`Activity::row`], and record its failures in the agent. No other code is needed.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::id::{FindingId, Property};
+
+/// Something that an agent attempts or watches repeatedly. Reports carry the names of the variants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Activity {
+    /// A health check stays up. It fails whenever the check turns critical.
+    Check,
+    /// An instance stays registered. It fails whenever the instance is removed.
+    Registration,
+    /// Another DNS server replies to a forwarded query.
+    UpstreamDns,
+    /// The reply of another DNS server is no error.
+    UpstreamAnswer,
+    /// The leader and an identity provider complete a login.
+    Login,
+    /// The agent has room for a client's connection or request.
+    Admission,
+    /// A client's HTTP request succeeds.
+    Request,
+    /// Docker or Nomad lists its services.
+    Discovery,
+    /// The agent sends its metrics to StatsD or Datadog.
+    Telemetry,
+    /// The agent writes to its data directory.
+    Saving,
+    /// A secondary datacenter copies the tokens and intentions of the primary datacenter.
+    Replication,
+    /// ACLs admit the query of a watch.
+    Watch,
+}
+
+/// When an activity keeps failing, and how that is reported.
+pub(super) struct Row {
+    /// The number of failures that it takes.
+    times: u32,
+    /// The time that must lie between the first failure and the last.
+    patience: Duration,
+    /// Failures are forgotten after this time without a further one.
+    pub(super) memory: Duration,
+    pub(super) id: FindingId,
+    /// Whether a healthy cluster can have such failures, too, so that they are only a reminder.
+    pub(super) is_reminder: bool,
+    /// Whether the catalog shows the failures, so that they reveal nothing of the agent's inside.
+    pub(super) is_observable: bool,
+    /// The failures are a mere symptom on a host that has a finding with this property.
+    pub(super) explained_by: Option<Property>,
+    /// The text before the last error. `{}` stands for the subject.
+    pub(super) cause: &'static str,
+    /// The repair. `{memory}` stands for the seconds of `memory`.
+    pub(super) fix: &'static str,
+}
+
+/// The values that a row has unless it names others.
+const USUAL: Row = Row {
+    times: 3,
+    patience: Duration::ZERO,
+    memory: Duration::from_secs(90),
+    id: FindingId::KeepsFailing,
+    is_reminder: false,
+    is_observable: false,
+    explained_by: None,
+    cause: "",
+    fix: "",
+};
+
+impl Activity {
+    pub(super) const fn row(self) -> Row {
+        match self {
+            Self::Check => Row {
+                is_observable: true,
+                cause: "the check {} turns critical again and again, as in a crash loop",
+                fix: "find out from the program's log why it exits or stalls, and repair that; if \
+                      it is only slow at times, raise the check's timeout or \
+                      failures_before_critical; this finding ends {memory} s after the last \
+                      failure",
+                ..USUAL
+            },
+            // A job that runs every minute comes and goes, too.
+            Self::Registration => Row {
+                is_reminder: true,
+                is_observable: true,
+                cause: "the instance {} is removed from the catalog again and again, as in a crash \
+                        loop",
+                fix: "unless that is intended, find out from the log of its program or container \
+                      why it exits, and repair that",
+                ..USUAL
+            },
+            Self::UpstreamDns => Row {
+                memory: Duration::from_secs(300),
+                cause: "the upstream DNS server {} keeps failing, so lookups in other domains \
+                        fail or are slow",
+                fix: "start that server and open its port, or replace it in recursors and run \
+                      'quorate reload' there; without recursors, replace it in /etc/resolv.conf; \
+                      its next reply ends this finding",
+                ..USUAL
+            },
+            // One broken domain is enough for SERVFAIL, and a server may serve only some domains.
+            Self::UpstreamAnswer => Row {
+                is_reminder: true,
+                cause: "the upstream DNS server {} keeps answering with an error",
+                fix: "if other domains do not resolve, let that server recurse for this host, or \
+                      replace it in recursors or /etc/resolv.conf",
+                ..USUAL
+            },
+            // People give up after a few attempts, and ask an operator some time later.
+            Self::Login => Row {
+                times: 2,
+                memory: Duration::from_secs(900),
+                id: FindingId::AccessFailing,
+                cause: "logins with the auth method {} keep failing at its identity provider",
+                fix: "correct the setting that the error names with 'quorate acl auth-method \
+                      update', or start the provider and let the servers reach it; the next login \
+                      or update ends this finding",
+                ..USUAL
+            },
+            Self::Admission => Row {
+                cause: "clients at {} keep being turned away",
+                fix: "let that client ask less often and reuse its connections, or raise the limit \
+                      that the error names; this finding ends {memory} s after the last refusal",
+                ..USUAL
+            },
+            // ACLs may just do their job, and every client meets errors during an election.
+            Self::Request => Row {
+                patience: Duration::from_secs(30),
+                id: FindingId::AccessFailing,
+                is_reminder: true,
+                cause: "a client's HTTP request keeps failing ({})",
+                fix: "if it lacks a permission that it should have, 'quorate acl suggest' shows \
+                      the rules; otherwise, correct or stop that client, whose log has the error",
+                ..USUAL
+            },
+            // Docker and Nomad may start later than the agent, and take a while to restart.
+            Self::Discovery => Row {
+                patience: Duration::from_secs(20),
+                cause: "the agent keeps failing to ask {} for its services, so they are outdated",
+                fix: "start that program, or correct its address and permissions in the agent's \
+                      configuration; the agent tries again every second",
+                ..USUAL
+            },
+            Self::Telemetry => Row {
+                cause: "sending metrics to {} keeps failing",
+                fix: "correct statsd_address or dogstatsd_addr in the block telemetry, and run \
+                      'systemctl restart quorate' there",
+                ..USUAL
+            },
+            Self::Saving => Row {
+                explained_by: Some(Property::StopsSnapshots),
+                cause: "saving {} in data_dir keeps failing",
+                fix: "let the agent's user write to data_dir, and remount its file system if that \
+                      has become read-only (dmesg); the agent tries again by itself",
+                ..USUAL
+            },
+            Self::Replication => Row {
+                patience: Duration::from_secs(30),
+                id: FindingId::ReplicationFailed,
+                cause: "changes of tokens and intentions in the primary datacenter do not arrive \
+                        here",
+                fix: "let the servers reach the primary datacenter, and run 'quorate doctor' \
+                      there; if it refuses the token of a datacenter that was set up by hand, run \
+                      'quorate acl set-agent-token replication SECRET' on each server here, with a \
+                      global management token",
+                ..USUAL
+            },
+            // An agent that has just started may refuse once. A watch tries again within 30 s.
+            Self::Watch => Row {
+                times: 2,
+                memory: Duration::from_secs(40),
+                id: FindingId::WatchFailed,
+                cause: "the watch of {} fails",
+                fix: "correct its token or its handler, and run 'quorate reload'; an unchanged \
+                      watch runs at the next change. The log has the error: journalctl -u quorate \
+                      -g watch",
+                ..USUAL
+            },
+        }
+    }
+}
+
+/// The latest failures of an activity for one subject. Times count from any fixed moment.
+#[derive(Clone, Copy, Debug)]
+pub struct Streak {
+    activity: Activity,
+    count: u32,
+    first: Duration,
+    last: Duration,
+}
+
+impl Streak {
+    /// A streak without failures.
+    pub const fn new(activity: Activity) -> Self {
+        Self { activity, count: 0, first: Duration::ZERO, last: Duration::ZERO }
+    }
+
+    /// Counts a failure. After a long pause, it is the first one again.
+    pub fn add(&mut self, now: Duration) {
+        if self.is_over(now) {
+            self.count = 0;
+            self.first = now;
+        }
+        self.count = self.count.saturating_add(1);
+        self.last = now;
+    }
+
+    /// Whether all failures are so old that they no longer count.
+    pub fn is_over(&self, now: Duration) -> bool {
+        self.count == 0 || now.saturating_sub(self.last) >= self.activity.row().memory
+    }
+
+    /// The rule: whether the activity keeps failing.
+    pub fn keeps_failing(&self, now: Duration) -> bool {
+        let Row { times, patience, .. } = self.activity.row();
+        let has_lasted = self.last.saturating_sub(self.first) >= patience;
+        self.count >= times && has_lasted && !self.is_over(now)
+    }
+}
+
+/// An activity that keeps failing, as an agent reports it. It has neither a count nor a time, so
+/// that the same failure on a thousand hosts is one finding.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Repeated {
+    /// What fails.
+    pub activity: Activity,
+    /// For what or whom it fails.
+    pub subject: String,
+    /// The service that the subject belongs to. A reader must be allowed to read that service.
+    pub service: Option<String>,
+    /// The last error. It may be empty.
+    pub error: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the activity keeps failing at the second `now`, after failures at `seconds`.
+    fn keeps_failing(activity: Activity, seconds: &[u64], now: u64) -> bool {
+        let mut streak = Streak::new(activity);
+        seconds.iter().for_each(|second| streak.add(Duration::from_secs(*second)));
+        streak.keeps_failing(Duration::from_secs(now))
+    }
+
+    #[test]
+    fn failures_count_until_they_pause() {
+        assert!(!keeps_failing(Activity::Check, &[], 0));
+        assert!(!keeps_failing(Activity::Check, &[0, 80], 80));
+        assert!(keeps_failing(Activity::Check, &[0, 80, 160], 249));
+        assert!(!keeps_failing(Activity::Check, &[0, 80, 160], 250));
+        assert!(!keeps_failing(Activity::Check, &[0, 80, 170, 171], 171));
+    }
+
+    #[test]
+    fn some_failures_must_also_last() {
+        assert!(!keeps_failing(Activity::Replication, &[100, 101, 102, 129], 140));
+        assert!(keeps_failing(Activity::Replication, &[100, 101, 130], 140));
+    }
+}
