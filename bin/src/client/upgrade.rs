@@ -2,7 +2,7 @@
 //!
 //! The command checks them itself, with requests that older agents answer, too. So the new
 //! version's `doctor` can run before any agent is upgraded. A check whose request fails is skipped,
-//! as with a token that lacks `acl:read`. Each step in the changelog that can be checked belongs
+//! as with a token that lacks `acl:read`. Each of the upgrade notes that can be checked belongs
 //! here, or in `config::upgrade` if it is about a host's files.
 
 use std::time::Duration;
