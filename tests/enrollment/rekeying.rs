@@ -321,6 +321,27 @@ fn a_datacenter_that_is_created_after_a_rekeying_takes_only_data_from_a_leaked_s
 }
 
 #[test]
+fn a_primary_that_is_created_from_a_leaked_snapshot_gets_no_link() {
+    let Some(lab) = lab!() else { return };
+    let names = [("s1", 11), ("s2", 12), ("t1", 21)];
+    let [s1, s2, t1] = &names.map(|(name, n)| Host::new(&lab, name, n));
+    let [mut first, _second] = two_datacenters(s1, t1);
+    let snapshot = lab.path("leaked.snap").display().to_string();
+    s1.ok(&format!("snapshot save {snapshot}"));
+    for (server, other) in [(s1, "dc2"), (t1, "dc1")] {
+        rekey(server);
+        shows(server, &format!("not linked with these datacenters yet: {other}"));
+    }
+    once(t1, &s1.invite("-datacenter=dc2"));
+    is_done(t1);
+
+    first.kill();
+    let _restored = s2.set_up(&format!("init -restore={snapshot}"));
+    s2.ok(&format!("snapshot restore {snapshot}"));
+    t1.fails(&s2.invite("-datacenter=dc2"), "dc1 still has its former secrets");
+}
+
+#[test]
 fn a_federation_with_a_datacenter_that_was_set_up_by_hand_is_not_rekeyed() {
     let Some(lab) = lab!() else { return };
     let [s1, far] = &[("s1", 11), ("far", 21)].map(|(name, n)| Host::new(&lab, name, n));

@@ -11,7 +11,7 @@ use net_tokio::{
 };
 use quorate_host::{fs, process};
 use store::manage::ops::{
-    CREATED_SEPARATELY, Federation, Link, Overview, SiteRequest, still_exposed,
+    CREATED_SEPARATELY, Federation, Link, Overview, SecretsAge, SiteRequest, still_exposed,
 };
 
 use super::{
@@ -160,11 +160,6 @@ async fn link_again(
     let primary = &contact.info.datacenter;
     let known = own.as_ref().ok().and_then(|own| own.datacenters.get(&primary.to_lowercase()));
     let reach = saved_reach(data).map_err(file_error(data))?;
-    // The primary cannot always tell that itself: `init -restore` loses its list of exposed CAs, on
-    // either side. While former trust remains, an adoption is giving this datacenter new secrets.
-    let has_missed_rekeying = invitation.is_rekeyed
-        && reach == FormerReach::Nobody
-        && own.as_ref().is_ok_and(|own| !own.was_rekeyed);
     if reach == FormerReach::Servers {
         return refuse("repeat this when 'quorate hosts' shows phase 2");
     } else if known.is_some_and(|site| site.exposed && site.shares_ca(&contact.info.cas)) {
@@ -181,10 +176,10 @@ async fn link_again(
         Err(EnrollError::Refused(_)) => {}
         confirmed => return hand_over(site, &confirmed?),
     }
-    request.trust_domain = kinship(own?, site.is_adopted(), contact, name)?;
-    if has_missed_rekeying {
-        return refuse(still_exposed(name));
-    }
+    let own = own?;
+    // While former trust remains, an adoption or a rekeying has just replaced the secrets.
+    request.secrets = if reach == FormerReach::Nobody { own.secrets } else { SecretsAge::New };
+    request.trust_domain = kinship(own, site.is_adopted(), contact, name)?;
     request.invitation = Some(invitation.secret());
     hand_over(site, &contact.link(invitation, secret, request).await?)
 }

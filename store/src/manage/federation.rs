@@ -280,6 +280,16 @@ pub(super) fn invite(
     invitation::create_for(cx, hash, InvitationTerms { is_server: true, ..terms }, Some(name))
 }
 
+/// How old the secrets of a secondary datacenter are, measured in rekeyings of its primary.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SecretsAge {
+    /// It was created, adopted or rekeyed after its latest link.
+    #[default]
+    New,
+    /// It had them at its latest link, when the primary had this [`AclState::rekeyed_at`].
+    Linked(Option<u64>),
+}
+
 /// A datacenter's request to enroll, or to confirm that it is enrolled.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -298,6 +308,8 @@ pub struct SiteRequest {
     pub awaits_hosts: bool,
     /// The trust domain of the service CA that it has replicated. It must be that of the primary.
     pub trust_domain: Option<String>,
+    /// How old its secrets are.
+    pub secrets: SecretsAge,
 }
 
 shows!(SiteRequest { name });
@@ -396,6 +408,14 @@ fn admit(
     let is_foreign = |domain: &String| cx.acls.roots().iter().all(|root| root.domain != *domain);
     if request.trust_domain.as_ref().is_some_and(is_foreign) {
         return Err(conflict(CREATED_SEPARATELY.into()));
+    }
+    // The list of exposed CAs does not cover a side that `init -restore` has created from a leaked
+    // snapshot. That side is at least one rekeying behind the other.
+    if let SecretsAge::Linked(then) = request.secrets
+        && then != cx.acls.rekeyed_at()
+    {
+        let behind = if then < cx.acls.rekeyed_at() { name } else { own };
+        return Err(conflict(still_exposed(behind)));
     }
     Ok(redemption)
 }
@@ -501,20 +521,21 @@ pub(super) fn follow(cx: &PlanContext<'_>, told: &Federation, is_new: bool) -> H
     ops.extend(update(cx.state, Federation::SITES, &told.sites));
     ops.extend(localize_management_tokens(cx));
     if is_new {
-        ops.extend(inherit_rekeying(cx, link));
+        ops.extend(follow_rekeying(cx, link));
     }
     commit(ops)
 }
 
-/// The operation that gives a datacenter which is younger than a rekeying the mark of that
-/// rekeying. It may replace a datacenter whose snapshots have leaked, and without the mark a
-/// restore would bring back their tokens and their agent CA, which the primary would then trust.
-fn inherit_rekeying(cx: &PlanContext<'_>, link: &Link) -> Option<Op> {
-    if cx.acls.was_rekeyed() {
-        return None;
-    }
-    let mark = Rekeyed { until: link.rekeyed_at?, roots: Vec::new(), is_done: true };
-    Some(put(Rekeyed::KEY.into(), &mark, None))
+/// The operation that notes in this datacenter's mark which rekeying of the primary it follows.
+///
+/// A datacenter that is younger than the rekeying gets its mark here. It may replace one whose
+/// snapshots have leaked, and without the mark a restore would bring back their tokens and their
+/// agent CA, which the primary would then trust.
+fn follow_rekeying(cx: &PlanContext<'_>, link: &Link) -> Option<Op> {
+    let until = link.rekeyed_at?;
+    let inherited = Rekeyed { until, is_done: true, ..Rekeyed::default() };
+    let mark = cx.acls.rekeyed().cloned().unwrap_or(inherited);
+    update(cx.state, Rekeyed::KEY, &Rekeyed { primary_until: Some(until), ..mark })
 }
 
 /// The operations that mark the tokens of servers as local which have enrolled before the link.
@@ -563,8 +584,8 @@ pub struct Overview {
     pub trust_domain: Option<String>,
     /// Whether replication would delete records that were created in this datacenter.
     pub has_own_records: bool,
-    /// Whether this datacenter was rekeyed, or first linked after a rekeying of the primary.
-    pub was_rekeyed: bool,
+    /// How old the secrets of this datacenter are.
+    pub secrets: SecretsAge,
 }
 
 pub(super) fn overview(cx: &PlanContext<'_>) -> Overview {
@@ -579,6 +600,10 @@ pub(super) fn overview(cx: &PlanContext<'_>) -> Overview {
         has_hosts: records(cx.state).next().is_some(),
         trust_domain: if is_copy { root } else { None },
         has_own_records: cx.primary.is_some() && !is_copy && primary::has_own_records(cx),
-        was_rekeyed: cx.acls.was_rekeyed(),
+        secrets: match cx.acls.rekeyed() {
+            None => SecretsAge::Linked(None),
+            Some(Rekeyed { primary_until: None, .. }) => SecretsAge::New,
+            Some(mark) => SecretsAge::Linked(mark.primary_until),
+        },
     }
 }

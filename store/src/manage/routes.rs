@@ -52,7 +52,8 @@ pub use super::{
     ca::Certificate,
     external::Binary,
     federation::{
-        CREATED_SEPARATELY, Federation, Link, Overview, Site, SiteRequest, Sites, still_exposed,
+        CREATED_SEPARATELY, Federation, Link, Overview, SecretsAge, Site, SiteRequest, Sites,
+        still_exposed,
     },
     hosts::{
         adoption::{Adoption, AdoptionSecrets, Phase, PoolMember},

@@ -22,6 +22,10 @@ pub(crate) struct Rekeyed {
     pub(crate) roots: Vec<String>,
     /// Whether the cluster has replaced all that it can.
     pub(crate) is_done: bool,
+    /// In a secondary datacenter: the `until` of the primary at their latest link. `None` from its
+    /// own rekeying until the next link.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) primary_until: Option<u64>,
 }
 
 impl Rekeyed {

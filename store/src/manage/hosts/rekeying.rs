@@ -140,7 +140,7 @@ fn void(cx: &PlanContext<'_>, host: &EnrolledHost, id: &str) -> Vec<Op> {
 /// The operations that go with the end of the phase `Servers`.
 pub(super) fn expose(cx: &PlanContext<'_>) -> Vec<Op> {
     let until = cx.acls.rekeyed().map_or(0, |earlier| earlier.until + 1).max(cx.now);
-    let mark = Rekeyed { until, roots: ca::copied_roots(cx), is_done: false };
+    let mark = Rekeyed { until, roots: ca::copied_roots(cx), ..Rekeyed::default() };
     let mut ops = vec![save_mark(cx, &mark)];
     let mut managers = Vec::new();
     for token in cx.acls.tokens().filter(|token| token.accessor != ANONYMOUS) {

@@ -6,9 +6,10 @@ use super::{
 };
 use crate::manage::ops::{
     CompareAcls, EnrollDatacenter, Federation, FollowAcls, FollowPrimary, Followed,
-    InviteDatacenter, Link, ListHosts, ReadFederation, ReadStandIn, Refusal, Rotation, SiteRequest,
-    Sites, StartEnforcement,
+    InviteDatacenter, Link, ListHosts, ReadFederation, ReadStandIn, Refusal, Rotation, SecretsAge,
+    SiteRequest, Sites, StartEnforcement, still_exposed,
 };
+use crate::state::Rekeyed;
 
 fn ca(name: &str) -> String {
     format!("-----BEGIN CERTIFICATE-----\n{name}\n-----END CERTIFICATE-----\n")
@@ -62,6 +63,22 @@ fn an_invitation_admits_one_datacenter_with_its_name_and_no_host() {
     // Other datacenters get the token, so it must not pass for the secret.
     let with_token = SiteRequest { secret: link(&request).token(), ..request };
     assert_eq!(ask(&mut c, &with_token), Err(403));
+}
+
+#[test]
+fn a_link_needs_both_sides_at_the_same_rekeying() {
+    let (mut c, secret) = primary();
+    let mark = Rekeyed { until: 20, is_done: true, ..Rekeyed::default() };
+    c.apply(vec![put(Rekeyed::KEY.into(), &mark, None)]);
+    let request = SiteRequest { is_running: true, ..invited(&mut c, &secret, "A") };
+    let mut link = |then| {
+        let site = (SiteRequest { secrets: SecretsAge::Linked(then), ..request.clone() }, false);
+        c.run(EnrollDatacenter { site }).map(drop).map_err(|e| e.to_string())
+    };
+    assert_eq!(link(None), Err(still_exposed("dc2")));
+    assert_eq!(link(Some(10)), Err(still_exposed("dc2")));
+    assert_eq!(link(Some(30)), Err(still_exposed("dc1")));
+    assert_eq!(link(Some(20)), Ok(()));
 }
 
 #[test]
