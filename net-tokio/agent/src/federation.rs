@@ -61,17 +61,20 @@ pub(crate) struct Federation {
     datacenters: Option<Arc<Datacenters>>,
     /// On a server of a secure secondary datacenter, what its Raft log says about the primary.
     pub(crate) link: watch::Sender<Option<Link>>,
-    started: Instant,
+    /// Until then, a request that reaches no server is repeated.
+    patient_until: Instant,
 }
 
 impl Federation {
     pub(crate) fn new(servers: Arc<ServerLinks>, datacenters: Option<Arc<Datacenters>>) -> Self {
+        let patience =
+            if awaits_certificate(&servers) { FIRST_CERTIFICATE_TIME } else { Duration::ZERO };
         Self {
             view: Arc::clone(&servers.view),
             servers,
             datacenters,
             link: watch::Sender::default(),
-            started: Instant::now(),
+            patient_until: Instant::now() + patience,
         }
     }
 
@@ -214,18 +217,24 @@ impl Federation {
         sorted
     }
 
-    /// Waits for the certificate of an agent that has just started without one, as it does after
-    /// `join` in an adoption. It serves its clients meanwhile, but no server would talk to it.
-    async fn until_certified(&self) {
-        let Some(tls) = self.servers.links.keys.tls() else { return };
-        while self.started.elapsed() < FIRST_CERTIFICATE_TIME && tls.certificates.are_awaited() {
+    /// Like [`Self::ask_in_turn`], with patience for an agent that has started without a
+    /// certificate, as after `join` in an adoption. It serves its clients meanwhile, but no server
+    /// talks to it, and a request can still share a connection attempt from before the certificate.
+    async fn pass_to_server(&self, request: Request, servers: Vec<NodeId>) -> Response {
+        while Instant::now() < self.patient_until {
+            if !awaits_certificate(&self.servers) {
+                let response = self.ask_in_turn(&request, &servers).await;
+                if response != refused() {
+                    return response;
+                }
+            }
             sleep(LEADER_POLL_INTERVAL).await;
         }
+        self.ask_in_turn(&request, &servers).await
     }
 
     /// Asks these servers of this datacenter in turn to forward a request to its datacenter.
-    async fn pass_to_server(&self, request: Request, servers: Vec<NodeId>) -> Response {
-        self.until_certified().await;
+    async fn ask_in_turn(&self, request: &Request, servers: &[NodeId]) -> Response {
         let start = Instant::now();
         let repeats = request.passed().is_some_and(|passed| passed.asked.can_repeat());
         // `last` is returned if no other server forwards the request. It starts as "unknown
@@ -233,7 +242,7 @@ impl Federation {
         // client agent.
         let is_alone = self.view.load().local().is_some_and(|m| m.record.role.is_server());
         let mut last = if is_alone { Response::NoPath(false) } else { refused() };
-        for server in servers {
+        for &server in servers {
             match self.servers.attempt_there(server, request.clone(), FORWARD_TIMEOUT, false).await
             {
                 // A server that has just started may not know the datacenter yet, so try the
@@ -294,6 +303,10 @@ impl Federation {
         }
         Err(StoreError::CutOff(datacenter.to_owned()))
     }
+}
+
+fn awaits_certificate(servers: &ServerLinks) -> bool {
+    servers.keys().tls().is_some_and(|tls| tls.certificates.are_awaited())
 }
 
 /// The response that makes the requesting agent try another server.
