@@ -95,7 +95,9 @@ fn an_entry_names_its_token_and_host_after_a_restart() {
     let shown = s1.ok(&format!("history -author={accessor}"));
     assert!(shown.ends_with(&sentence) && shown.lines().count() == 1, "{shown}");
     eventually("history has it", SOON, || s1.ok("history db").contains(&sentence));
-    eventually("why has it", SOON, || s1.run("why db").stderr.contains(&sentence));
+    // No intention explains that db has no instance. In the past, `why` examines no path.
+    assert!(!s1.run("why db").stderr.contains(&sentence));
+    eventually("why has it", SOON, || s1.run("why -at=0s db").stderr.contains(&sentence));
     let all = ["host", "token", "ca"]
         .map(|kind| s1.ok(&format!("history -values -kind={kind}")))
         .concat();
