@@ -136,8 +136,8 @@ impl Activity {
                 id: FindingId::AccessFailing,
                 is_reminder: true,
                 cause: "a client's HTTP request keeps failing ({})",
-                fix: "if it lacks a permission that it should have, 'quorate acl suggest' shows \
-                      the rules; otherwise, correct or stop that client, whose log has the error",
+                fix: "if it lacks a permission that it should have, add the rule that the error \
+                      names; otherwise, correct or stop that client, whose log has the error",
                 ..USUAL
             },
             // Docker and Nomad may start later than the agent, and take a while to restart.

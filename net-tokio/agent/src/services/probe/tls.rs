@@ -129,7 +129,7 @@ fn about_certificate(e: &CertificateError) -> String {
     match e {
         CertificateError::UnknownIssuer => {
             "the certificate is from an authority that this host does not trust; add the \
-             authority to the host's certificates (with enable_agent_tls_for_checks: to ca_file), \
+             authority to the host's certificates (to ca_file with enable_agent_tls_for_checks), \
              or set TLSSkipVerify"
                 .into()
         }
