@@ -334,9 +334,11 @@ impl AclState {
     }
 
     /// Whether a secret belongs to a token that exists in this datacenter only. `None` if no token
-    /// has this secret.
+    /// has this secret. A replaced host token is local for as long as it stands for its successor.
     pub fn is_local(&self, secret: &str) -> Option<bool> {
-        Some(self.tokens.get(self.secrets.get(&hash(secret))?)?.is_local)
+        let hash = hash(secret);
+        let accessor = self.secrets.get(&hash).or_else(|| self.revoked.successor(&hash))?;
+        Some(self.tokens.get(accessor)?.is_local)
     }
 
     /// The time from a token's creation to its expiry, in milliseconds since 1970. `None` if it

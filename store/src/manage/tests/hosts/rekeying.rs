@@ -80,6 +80,7 @@ fn a_former_host_token_serves_its_host_until_the_last_phase_and_gets_nothing_new
         (c.acls.who(&secret(n), NOW).is_some(), c.acls.has_secret_host_token(&shown(n)))
     };
     assert_eq!([1, 2, 3].map(|n| state(&c, n)), [(true, false), (true, false), (true, true)]);
+    assert_eq!(c.acls.is_local(&secret(1)), Some(true), "it must not leave the datacenter");
 
     c.run(CloseAdoption {}).unwrap();
     assert_eq!([1, 2, 3].map(|n| state(&c, n)), [(false, false), (false, false), (true, true)]);
