@@ -161,7 +161,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let adoption = adoption::read(client).await.ok().flatten();
     let may_end_phase = adoption.is_some_and(|begun| begun.phase == Phase::Servers);
     let is_temporary = |e: &HttpError| match Refusal::of(e) {
-        Refusal::UnknownToken => may_end_phase,
+        Refusal::UnknownToken | Refusal::UnknownAtLeader => may_end_phase,
         refusal => refusal == Refusal::KeyringBusy,
     };
     // Warn first: the command can fail after the record is gone, and a repetition finds none.

@@ -22,6 +22,8 @@ pub(super) enum Refusal<'a> {
     MemberAlive,
     /// The agent runs another keyring operation, so the request can be repeated later.
     KeyringBusy,
+    /// The agent has accepted the token, but the leader does not know it.
+    UnknownAtLeader,
     Other,
 }
 
@@ -33,6 +35,7 @@ impl<'a> Refusal<'a> {
             (403, _) if body.contains(UNKNOWN_TOKEN) => Self::UnknownToken,
             (400, _) if body.contains("?ttl") => Self::InvalidTtl,
             (500, _) if body.contains(KEYRING_BUSY) => Self::KeyringBusy,
+            (500, _) if body.starts_with(UNKNOWN_TOKEN) => Self::UnknownAtLeader,
             (_, Some((servers, _advice))) if servers.contains(" lost ") => Self::LostData(servers),
             _ => Self::Other,
         }
@@ -63,6 +66,7 @@ mod tests {
         for (code, body, refusal) in [
             (403, "ACL not found", Refusal::UnknownToken),
             (403, "Permission denied", Refusal::Other),
+            (500, "ACL not found; the leader rotates the key", Refusal::UnknownAtLeader),
             (400, "Invalid value for ?ttl: it is too short", Refusal::InvalidTtl),
             (400, "Missing key name", Refusal::Other),
             (500, "another keyring operation is running on this agent", Refusal::KeyringBusy),
