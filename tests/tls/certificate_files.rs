@@ -161,10 +161,10 @@ fn the_page_shows_rules_and_certificates() {
     // Fake the agent's answer, because a real certificate would take days to come near its expiry.
     let problem = json!([{
         "Kind": "certificate", "Status": "warning", "Service": "db", "ServiceID": "", "Node": "one",
-        "Name": "db.service.consul", "Since": now - 600, "Expires": now + 7230, "Instances": 1,
+        "Name": "db.service.consul", "Since": now - 600, "Expires": now + 7259, "Instances": 1,
         "Services": [], "Reasons": [{ "Text": "No cluster leader", "Count": 1 }], "Event": null,
     }]);
     browser.invent("/v1/quorate/problems", problem.to_string());
     browser.open(&format!("http://{}/ui/#/", agent.http()));
-    browser.shows(&["Certificate of db", "expires in 2 h", "No cluster leader"]);
+    browser.shows(&["Certificate of db", "expires in 2\u{a0}h", "No cluster leader"]);
 }
