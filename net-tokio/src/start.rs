@@ -420,11 +420,14 @@ fn expect_cluster(handle: &AgentHandle, must_join: bool) -> Option<Task> {
     }))
 }
 
-/// Waits up to `MAX_START_WAIT` for the gossip node to find its cluster again after a restart. DNS
-/// and HTTP requests queue in their sockets meanwhile, instead of getting errors.
+/// Waits up to `MAX_START_WAIT` for the gossip node to find its cluster again after a restart, and
+/// for the host's new token in a rekeying. DNS and HTTP requests queue in their sockets meanwhile,
+/// instead of getting errors.
 async fn until_started(handle: &AgentHandle) {
     let started = async {
-        while handle.view().knowledge() == Knowledge::Starting {
+        while handle.view().knowledge() == Knowledge::Starting
+            || handle.access().is_between_tokens()
+        {
             sleep(Duration::from_millis(5)).await;
         }
     };

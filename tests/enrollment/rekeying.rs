@@ -57,8 +57,8 @@ fn serving<T>(agent: &Agent, token: &str, command: impl FnOnce() -> T) -> T {
     thread::scope(|scope| {
         scope.spawn(move || {
             while has_ended.try_recv() == Err(mpsc::TryRecvError::Empty) {
-                let answers = agent.dig("db.service.consul", RecordType::A).answers();
-                assert_eq!(answers.len(), 1, "{}", agent.tail());
+                let found = agent.dig("db.service.consul", RecordType::A);
+                assert_eq!(found.answers().len(), 1, "{}\n{}", found.dump(), agent.tail());
                 let reply = agent.get(&format!("/v1/kv/a?index=1000000&wait=50ms&token={token}"));
                 assert_eq!(reply.status, 200, "{}\n{}", reply.body, agent.tail());
             }

@@ -49,6 +49,13 @@ impl AclResolver {
         self.stand_ins.are_needed.load(Ordering::Acquire)
     }
 
+    /// Whether DNS has neither its former token nor its new one. The deletion of a token is on disk
+    /// at once, so a restart can fall between that and the save of the copy that has its successor.
+    #[doc(hidden)]
+    pub fn is_between_tokens(&self) -> bool {
+        self.uses_former_tokens() && self.somebody(&self.dns_caller()).is_none()
+    }
+
     /// The token that this host has had before a rekeying.
     pub(crate) fn former_host_token(&self) -> Option<&str> {
         self.stand_ins.tokens.get().map(|[former, _]| former.host.as_str())
