@@ -323,9 +323,10 @@ fn a_datacenter_that_is_created_after_a_rekeying_takes_only_data_from_a_leaked_s
 #[test]
 fn a_primary_that_is_created_from_a_leaked_snapshot_gets_no_link() {
     let Some(lab) = lab!() else { return };
-    let names = [("s1", 11), ("s2", 12), ("t1", 21)];
-    let [s1, s2, t1] = &names.map(|(name, n)| Host::new(&lab, name, n));
+    let names = [("s1", 11), ("s2", 12), ("t1", 21), ("d1", 22)];
+    let [s1, s2, t1, d1] = &names.map(|(name, n)| Host::new(&lab, name, n));
     let [mut first, _second] = two_datacenters(s1, t1);
+    let _client = d1.set_up(&t1.invite(""));
     let snapshot = lab.path("leaked.snap").display().to_string();
     s1.ok(&format!("snapshot save {snapshot}"));
     for (server, other) in [(s1, "dc2"), (t1, "dc1")] {
@@ -333,7 +334,7 @@ fn a_primary_that_is_created_from_a_leaked_snapshot_gets_no_link() {
         shows(server, &format!("not linked with these datacenters yet: {other}"));
     }
     once(t1, &s1.invite("-datacenter=dc2"));
-    is_done(t1);
+    shows(t1, "Missing: d1.");
 
     first.kill();
     let _restored = s2.set_up(&format!("init -restore={snapshot}"));

@@ -177,8 +177,9 @@ async fn link_again(
         confirmed => return hand_over(site, &confirmed?),
     }
     let own = own?;
-    // While former trust remains, an adoption or a rekeying has just replaced the secrets.
-    request.secrets = if reach == FormerReach::Nobody { own.secrets } else { SecretsAge::New };
+    // An adoption replaces the secrets, too, but leaves no mark as a rekeying does.
+    let is_adopting = reach != FormerReach::Nobody && own.secrets == SecretsAge::Linked(None);
+    request.secrets = if is_adopting { SecretsAge::New } else { own.secrets };
     request.trust_domain = kinship(own, site.is_adopted(), contact, name)?;
     request.invitation = Some(invitation.secret());
     hand_over(site, &contact.link(invitation, secret, request).await?)
