@@ -198,7 +198,9 @@ async fn unanswered(cx: Inquiry<'_>, name: &str, e: CommandError, changes: &str)
         }
     };
     // An error belongs on standard error, so the page stands in only if that is the terminal, too.
-    if let Some(mut page) = cx.page.filter(|_| io::stderr().is_terminal()).cloned() {
+    if io::stderr().is_terminal()
+        && let Some(mut page) = cx.page.cloned()
+    {
         answer.lay_out(&mut page, name, cx.trace);
         page.details(changes);
         page.print();
