@@ -47,14 +47,14 @@ pub(super) fn once(host: &Host<'_>, line: &str) -> String {
     output.stdout
 }
 
-pub(super) fn shows(host: &Host<'_>, text: &str) {
+pub(crate) fn shows(host: &Host<'_>, text: &str) {
     until(text, SOON, || {
         let output = host.run("hosts");
         if output.stdout.contains(text) { Ok(()) } else { Err(format!("{output:?}")) }
     });
 }
 
-pub(super) fn is_done(host: &Host<'_>) {
+pub(crate) fn is_done(host: &Host<'_>) {
     until("the adoption is done", 2 * SOON, || {
         let said = host.ok("hosts");
         if said.contains("Adoption") { Err(said) } else { Ok(()) }

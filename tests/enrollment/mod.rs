@@ -1,7 +1,7 @@
 //! Clusters from `init` or `adopt`, and the life of their hosts.
 
 mod across_datacenters;
-mod adoption;
+pub(crate) mod adoption;
 mod compromised;
 mod confined;
 pub(crate) mod datacenters;
@@ -12,5 +12,5 @@ mod host_policies;
 pub(crate) mod hosts;
 pub(crate) mod joining;
 mod rejoining;
-mod rekeying;
+pub(crate) mod rekeying;
 mod renamed_hosts;

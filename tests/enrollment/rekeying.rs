@@ -26,7 +26,7 @@ fn rekey(host: &Host<'_>) -> (String, String) {
     (said, join)
 }
 
-fn is_done(host: &Host<'_>) {
+pub(crate) fn is_done(host: &Host<'_>) {
     until("the rekeying is done", 2 * SOON, || {
         let said = host.ok("hosts");
         if said.contains("Rekeying") { Err(said) } else { Ok(()) }

@@ -1,8 +1,8 @@
-"""The part of `make` that writes enrolled clusters, a stopped agent, and migrations from Consul.
+"""The part of `make` that writes enrolled, adopted and federated clusters, a stopped agent, and migrations from Consul.
 
     make_clusters.py PROGRAM DIRECTORY
 
-It needs root, libfaketime, and `consul` in PATH. Each example has a JSON file with the responses of
+It needs root, libfaketime, and `consul` and `age-keygen` in PATH. Each example has a JSON file with the responses of
 the agents that wrote it. tests/compatibility/released_data/clusters.rs compares them with those of later versions.
 """
 
@@ -331,6 +331,66 @@ def restored(program: str, place: Path) -> None:
     (place / "late-token").write_text(late.secret + "\n")
 
 
+def keep_running(place: Path, *hosts: RecordedHost) -> None:
+    """Kills the hosts, copies their files, and starts them again."""
+    for host in hosts:
+        host.kill()
+    for host in hosts:
+        host.keep(place / host.name)
+        host.start()
+    until("a leader", lambda: all(":8300" in host.request("GET", "status/leader")[1] for host in hosts))
+
+
+def secured(program: str, place: Path) -> None:
+    """An open cluster that is adopted, is then rekeyed, and at last gets a second datacenter.
+
+    The examples `adopting` and `rekeying` are from phase 2: `early` has joined, and `tardy` has not.
+    """
+    names = ["primary", "early", "tardy", "secondary"]
+    primary, early, tardy, secondary = (RecordedHost(program, name, number) for number, name in enumerate(names, 51))
+    hosts = primary, early, tardy
+    for host in hosts:
+        settings = {"node_name": host.name, "bind_addr": host.address, "data_dir": DATA_DIR}
+        role = {"server": True, "bootstrap_expect": 1} if host is primary else {"retry_join": [primary.address]}
+        (host.config / "host.json").write_text(json.dumps({**settings, **role, "retry_interval": "1s"}))
+        host.start()
+    until("three nodes", lambda: primary.request("GET", "catalog/nodes")[1].count('"Node"') == len(hosts))
+    primary.ask("PUT", "kv/color", "red")
+    tardy.ask("PUT", "agent/service/register", {"Name": "web"})
+
+    def shows(text: str) -> bool:
+        return text in primary.cli("hosts").stdout
+
+    def pass_through(command: str, example: str) -> None:
+        primary.quorate(command, "-yes")
+        primary.secret = primary.token("management")
+        until(f"phase 2 of {command}", lambda: shows("phase 2 of 3"))
+        early.quorate("join", primary.invite())
+        until(f"the first client in {command}", lambda: shows("Missing: tardy."))
+        keep_running(place / example, *hosts)
+        tardy.quorate("join", primary.invite())
+        until(f"the end of {command}", lambda: shows("tardy") and not shows("phase"))
+
+    pass_through("adopt", "adopting")
+    primary.quorate("acl", "default", "deny", "-yes")
+    leak = place / "rekeying"
+    leak.mkdir()
+    (leak / "leaked-token").write_text(primary.secret + "\n")
+    subprocess.run(["age-keygen", "-o", leak / "backup.key"], check=True)
+    recipient = subprocess.check_output(["age-keygen", "-y", leak / "backup.key"], text=True).strip()
+    primary.quorate("snapshot", "save", f"-recipient={recipient}", str(leak / "leaked.snap.age"))
+    pass_through("rekey", "rekeying")
+
+    secondary.set_up("join", primary.invite("-datacenter=west"))
+    primary.ask("PUT", "acl/token", {"SecretID": READER, "Policies": [{"Name": "builtin/global-read-only"}]})
+    secondary.ask("PUT", "kv/color", "blue")
+    until("the link", lambda: primary.request("GET", "kv/color?dc=west")[0] == 200)
+    for host in *hosts, secondary:
+        host.kill()
+    for host in primary, secondary:
+        host.keep(place / "federated" / host.name)
+
+
 def stopped(program: str, place: Path) -> None:
     """An agent that has stopped cleanly ten years ago, and so has saved when its TTL check expires."""
     host = RecordedHost(program, "stopped", 41)
@@ -430,6 +490,7 @@ def main() -> None:
     Path(DATA_DIR).mkdir()
     enrolled(program, place / "enrolled")
     restored(program, place / "restored")
+    secured(program, place)
     stopped(program, place / "stopped")
     migration(program, place)
     adopted(program, Path("consul/data"), place / "adopted")

@@ -1,5 +1,5 @@
-//! Tests that start agents on the files of earlier releases: of clusters set up with `init` and
-//! `join`, and of migrations from Consul. `tests/releases/make_clusters.py` wrote these files.
+//! Tests that start agents on the files of earlier releases: of secure clusters and federations,
+//! and of migrations from Consul. `tests/releases/make_clusters.py` wrote these files.
 //!
 //! The agent certificates in the files have expired since. The agent CA is valid for 30 years, and
 //! the saved invitation (the secret with which a new host joins) for 25.
@@ -15,7 +15,12 @@ use serde_json::Value;
 use super::{SOON, TOKEN, answers_as, copy, releases};
 use crate::{
     acl::tokens::ask,
-    enrollment::joining::Host,
+    enrollment::{
+        adoption,
+        hosts::{is_revoked, secret},
+        joining::Host,
+        rekeying,
+    },
     support::{Agent, Lab, eventually, lab, quorate},
 };
 
@@ -244,6 +249,70 @@ fn a_host_with_an_unknown_token_announces_only_the_services_that_were_allowed() 
         let services = || ask(&agent, &token, "GET", "/v1/catalog/services", "").1;
         eventually("db is announced", SOON, || services().contains(r#""db""#));
         assert!(!services().contains(r#""web""#));
+    }
+}
+
+/// Installs the server `primary` and the clients `early` and `tardy`, of which `tardy` has not yet
+/// joined the adoption or rekeying.
+fn hosts_in_phase_2<'a>(lab: &'a Lab, example: &Path) -> [Host<'a>; 3] {
+    [("primary", 51), ("early", 52), ("tardy", 53)]
+        .map(|(name, number)| installed(lab, example, name, number))
+}
+
+#[test]
+fn an_adoption_goes_on() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("adopting") {
+        let hosts = hosts_in_phase_2(&lab, &example);
+        let _agents = hosts.each_ref().map(Host::start);
+        let [primary, early, tardy] = &hosts;
+        adoption::shows(primary, "Missing: tardy.");
+        assert_eq!(tardy.ok("kv get color"), r#""red""#);
+        tardy.ok(&primary.invite(""));
+        adoption::is_done(primary);
+        eventually("web is announced", SOON, || early.ok("catalog services").contains("web"));
+    }
+}
+
+#[test]
+fn a_rekeying_goes_on_and_a_restore_leaves_out_the_leaked_token() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("rekeying") {
+        let hosts = hosts_in_phase_2(&lab, &example);
+        let _agents = hosts.each_ref().map(Host::start);
+        let [primary, _, tardy] = &hosts;
+        adoption::shows(primary, "Missing: tardy.");
+        tardy.ok(&primary.invite(""));
+        rekeying::is_done(primary);
+
+        primary.ok("kv put color green");
+        let [key, snapshot] = ["backup.key", "leaked.snap.age"].map(|name| {
+            fs::copy(example.join(name), lab.path(name)).expect("a copy");
+            lab.path(name).display().to_string()
+        });
+        primary.ok(&format!("snapshot restore -identity={key} {snapshot}"));
+        assert_eq!(primary.ok("kv get color"), r#""red""#);
+        is_revoked(primary, &text(&example.join("leaked-token")));
+    }
+}
+
+#[test]
+fn linked_datacenters_reach_each_other_and_replicate_tokens() {
+    let Some(lab) = lab!() else { return };
+    for example in examples("federated") {
+        let primary = installed(&lab, &example, "primary", 51);
+        let secondary = installed(&lab, &example, "secondary", 54);
+        let [dc1, west] = [&primary, &secondary].map(Host::start);
+        assert_eq!(primary.ok("kv get -datacenter=west color"), r#""blue""#);
+        gets(&west, READER, ("GET", "kv/color?dc=dc1", ""), 200);
+
+        let new_token = format!(r#"{{"SecretID": "{TOKEN}"}}"#);
+        gets(&dc1, &secret(&primary, "management"), ("PUT", "acl/token", &new_token), 200);
+        let created = dc1.get(&format!("/v1/acl/token/self?token={TOKEN}")).json();
+        let accessor = created["AccessorID"].as_str().expect("an ID");
+        eventually("the token is replicated", SOON, || {
+            secondary.ok("acl token list").contains(accessor)
+        });
     }
 }
 
