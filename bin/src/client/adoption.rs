@@ -153,7 +153,7 @@ impl Survey {
              - A new CA certifies the agents, also for HTTPS and gRPC without cert_file.\n  \
              - {acls}\n  \
              - Commands of root that name no token use the token of their host.\n  \
-             - After the servers, only hosts that have joined can save or restore snapshots.\n  \
+             - After the servers, only hosts that have joined can save snapshots.\n  \
              - When all hosts have joined, gossip {gossip}, and host policies are enforced.\n\
              Node IDs, keys, sessions, registrations and your settings stay.\n\
              Enforcement refuses hosts that have not joined, and under default deny also services \
