@@ -515,8 +515,7 @@ async fn say_goodbye(handle: &AgentHandle) {
 }
 
 /// Starts the configured discovery tasks: a rendezvous server (which tells agents each other's
-/// addresses), a client of such a server, and the mDNS responder. With encrypted gossip, also
-/// starts the task that watches for clock jumps.
+/// addresses), a client of such a server, and the mDNS responder.
 fn start_discovery(
     pool: &Pool,
     config: &AgentConfig,
@@ -528,9 +527,6 @@ fn start_discovery(
     if !services.is_empty() {
         let joiner = joiner.clone();
         tasks.push(Task::start(mdns::respond(services, move || joiner.own())));
-    }
-    if config.keys.is_some() {
-        tasks.push(Task::start(clock_watch::follow(joiner.node.clone())));
     }
     let point = config.meeting_point.clone();
     tasks.extend(point.map(|point| Task::start(retry::meet(joiner, point))));

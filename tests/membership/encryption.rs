@@ -1,8 +1,8 @@
 //! Tests of encryption (`-encrypt`): agents with another key, or without one, cannot join.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
-use crate::support::{lab, quorate};
+use crate::support::{Process, binary, eventually, lab, quorate, require};
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -48,4 +48,28 @@ fn agents_need_the_same_key_to_form_a_cluster() {
     assert_eq!(three.run(&["leave"]).code, Some(0));
     let left = [("agent-one", "alive"), ("agent-two", "failed"), ("agent-three", "left")];
     one.sees(&left, SOON);
+}
+
+/// A clone of a virtual machine would repeat the original's nonces, and its clock jumps.
+#[test]
+#[ignore = "needs faketime"]
+fn a_server_derives_new_keys_in_both_pools_when_its_clock_jumps() {
+    let Some(lab) = lab!() else { return };
+    require(&["faketime"]);
+    let data = format!("-data-dir={}", lab.path("s1").display());
+    let encrypt = format!("-encrypt={}", key());
+    // The wall clock runs ahead of the monotonic one, so the agent keeps seeing jumps.
+    let mut words = vec!["-m", "--exclude-monotonic", "-f", "+0 x10"];
+    words.extend([binary::path().to_str().unwrap(), "agent", "-server", "-node=s1", &data]);
+    words.extend(["-bind=127.0.0.11", "-client=127.0.0.11", "-until-stdin-ends", &encrypt]);
+    words.extend(["-log-level=debug", "-log-json"]);
+    let mut server = Process::start(Path::new("faketime"), &words);
+    for member in ["s1", "s1.dc1"] {
+        let field = format!(r#""member":"{member}""#);
+        eventually(&format!("{member} gets a new key"), SOON, || {
+            server.lines_with("gossip gets a new key").iter().any(|line| line.text.contains(&field))
+        });
+    }
+    server.close_stdin();
+    server.wait(SOON);
 }

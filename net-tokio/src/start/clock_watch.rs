@@ -29,7 +29,8 @@ pub(super) async fn follow(node: NodeHandle) {
         if jump < MIN_CLOCK_JUMP || random::fill(&mut seed).is_err() {
             continue;
         }
-        tracing::debug!(?jump, "clock changed by {jump:?}: gossip gets a new key");
+        let member = &node.info.name;
+        tracing::debug!(?jump, %member, "clock changed by {jump:?}: gossip gets a new key");
         if node.reseed(seed).await.is_err() {
             return;
         }

@@ -34,6 +34,7 @@ use tokio::{
 
 use super::{
     address_watch::{Addrs, ChooseAddrs, follow},
+    clock_watch,
     error::StartError,
     join::{Joiner, suffix},
 };
@@ -193,6 +194,7 @@ pub(super) struct Pool {
     policy: RetryPolicy,
     addrs: Addrs,
     choose_addrs: Option<Arc<dyn ChooseAddrs>>,
+    is_encrypted: bool,
 }
 
 impl Pool {
@@ -225,6 +227,7 @@ impl Pool {
         let clock = TokioClock::new();
         let label = own.label.clone();
         let meta = own.meta.clone();
+        let is_encrypted = own.keys.is_some();
         // Incoming streams may use half of the limit. The rest is for streams that this agent
         // opens.
         let accepted_max = own.limits.streams / 2;
@@ -274,11 +277,22 @@ impl Pool {
         let policy = RetryPolicy { interval: config.retry_interval, max: config.retry_max };
         let joiner = Joiner { node: handle, keys };
         let choose_addrs = config.choose_addrs.clone();
-        Ok(Self { joiner, driver, start_join, retry_join, event_loop, policy, addrs, choose_addrs })
+        Ok(Self {
+            joiner,
+            driver,
+            start_join,
+            retry_join,
+            event_loop,
+            policy,
+            addrs,
+            choose_addrs,
+            is_encrypted,
+        })
     }
 
-    /// Starts the node's task, the joins, and the watch on this host's address. `report` is called
-    /// with the reason when the node's task stops, or when joining has failed for good.
+    /// Starts the node's task, the joins, and the watches on this host's address and clock.
+    /// `report` is called with the reason when the node's task stops, or when joining has failed
+    /// for good.
     pub(super) fn start(self, report: impl Fn(Stopped) + Send + Sync + 'static) -> RunningPool {
         // The watch on the address runs on the pool's event loop too, because it binds new sockets.
         let on_its_loop = self.event_loop.enter();
@@ -301,6 +315,9 @@ impl Pool {
             }));
         });
         drop(on_its_loop);
+        if self.is_encrypted {
+            tasks.push(Task::start(clock_watch::follow(self.joiner.node.clone())));
+        }
         let joining = retry::run(self.joiner, self.start_join, self.retry_join, self.policy);
         tasks.push(Task::start(async move {
             if let Some(stopped) = joining.await {
