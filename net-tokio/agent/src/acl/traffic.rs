@@ -53,7 +53,6 @@ impl Traffic {
         self.recent.expire();
         for count in counts {
             self.recent.count(&count);
-            self.remember(sightings(&count));
             let key = (count.source, count.destination, count.is_incoming);
             if self.counts.len() >= MAX_COUNTED_PAIRS && !self.counts.contains_key(&key) {
                 self.dropped += 1;
@@ -84,11 +83,14 @@ impl Traffic {
 }
 
 /// What to tell the leader about a service pair: that connections were allowed, refused, or both.
-fn sightings(count: &Count) -> impl Iterator<Item = Sighting> {
-    let is_refused = count.refused > 0;
-    // A count of all zeros reports connections that are still open. A failed connection counts as
-    // allowed too, because it shows that the source needs the destination.
-    let is_allowed = !is_refused || count.connections > 0 || count.failed > 0;
+/// `may_connect` is the current verdict of the intentions on the pair.
+fn sightings(count: &Count, may_connect: bool) -> impl Iterator<Item = Sighting> {
+    // A failed connection shows that the source needs the destination, but it may not have reached
+    // the proxy that would have refused it. So the intentions decide how it counts.
+    let has_failed = count.failed > 0;
+    let is_refused = count.refused > 0 || has_failed && !may_connect;
+    // A count of all zeros reports connections that are still open.
+    let is_allowed = !is_refused || count.connections > 0 || has_failed && may_connect;
     let mut outcomes = Vec::new();
     if is_allowed {
         outcomes.push(false);
@@ -121,7 +123,15 @@ impl AclResolver {
                 notices.add(notice());
             }
         }
-        self.traffic.locked().add(counts, since_epoch().as_secs());
+        let mut seen = Vec::new();
+        self.with_book(|acls| {
+            for count in &counts {
+                seen.extend(sightings(count, acls.may_connect(&count.source, &count.destination)));
+            }
+        });
+        let mut traffic = self.traffic.locked();
+        traffic.remember(seen);
+        traffic.add(counts, since_epoch().as_secs());
     }
 
     /// Records a mesh proxy's incidents. The caller must have checked that the proxy's token may
@@ -194,7 +204,7 @@ mod tests {
 
     #[test]
     fn a_count_says_whether_its_pair_was_refused() {
-        let told = |count| sightings(&count).map(|one| one.is_refused).collect::<Vec<_>>();
+        let told = |count| sightings(&count, true).map(|one| one.is_refused).collect::<Vec<_>>();
         assert_eq!(told(count("web", 0, 0)), [false], "connections are open");
         assert_eq!(told(count("web", 3, 0)), [false]);
         assert_eq!(told(count("web", 0, 3)), [true]);
@@ -202,10 +212,23 @@ mod tests {
     }
 
     #[test]
+    fn a_failed_connection_counts_as_allowed_only_if_the_intentions_allow_it() {
+        for (connections, may_connect, refusals) in
+            [(0, true, &[false][..]), (0, false, &[true]), (1, false, &[false, true])]
+        {
+            let failed = Count { failed: 1, ..count("web", connections, 0) };
+            let told = Vec::from_iter(sightings(&failed, may_connect).map(|one| one.is_refused));
+            assert_eq!(told, refusals, "{connections} connections, allowed: {may_connect}");
+        }
+    }
+
+    #[test]
     fn memory_is_bounded_and_idle_pairs_make_room() {
         let mut traffic = Traffic::default();
         let many = pairs::MAX_PAIRS + 10;
-        traffic.add((0..many).map(|n| count(&format!("s{n}"), 1, 0)).collect(), 1);
+        let counts = Vec::from_iter((0..many).map(|n| count(&format!("s{n}"), 1, 0)));
+        traffic.remember(counts.iter().flat_map(|count| sightings(count, true)));
+        traffic.add(counts, 1);
         assert_eq!(
             (traffic.counts.len(), traffic.new.len()),
             (MAX_COUNTED_PAIRS, pairs::MAX_PAIRS)
