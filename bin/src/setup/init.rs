@@ -48,6 +48,10 @@ const NEW_KEY: &str = "The restored cluster has a new gossip key. If it was fede
     datacenters are cut off until you link them again with 'quorate invite -datacenter' in the \
     primary and 'quorate join'. Those that were set up by hand need the key \
     (docs/reference/federation.md).\n";
+/// A snapshot does not say which ports its servers had.
+const FORMER_PORTS: &str = "Clients look for this server at the address and the ports of a lost \
+    server. If those ports differ from this host's, as after a live migration from Consul, set \
+    the same 'ports' here, and restart the agent (docs/guides/recovery.md).\n";
 
 pub(super) async fn run(p: &Parsed) -> Result {
     let reader = SnapshotReader::from_flags(p).map_err(SetupError::Invalid)?;
@@ -217,6 +221,7 @@ pub(super) async fn create(
     }
     if snapshot.is_some() {
         note(NEW_KEY);
+        note(FORMER_PORTS);
     }
     Ok(is_enforced)
 }

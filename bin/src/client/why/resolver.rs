@@ -164,7 +164,8 @@ fn repair(trace: &Trace, servers: &[Server], asked: usize) -> String {
     if ip.is_loopback() && is_absent {
         return format!(
             "{served}; add {} to its addresses.dns and restart it, or start the DNS server that \
-             belongs there, and let that forward the domain to the agent",
+             belongs there, and let that forward the domain to the agent. For port 53, an agent \
+             that does not run as root needs CAP_NET_BIND_SERVICE",
             wrong.addr
         );
     }
