@@ -3,8 +3,9 @@
 use std::{
     collections::BTreeSet,
     io::{BufRead as _, BufReader, Write as _},
-    net::TcpStream,
-    time::Duration,
+    net::{SocketAddr, TcpStream},
+    thread,
+    time::{Duration, Instant},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -409,6 +410,45 @@ fn the_journal_records_who_has_saved_a_snapshot() {
     });
     assert_eq!(ok(&agent, "history -kind=snapshot").matches("was saved").count(), 2);
     assert!(!ask(&agent, &app, "GET", &format!("{JOURNAL}?kind=snapshot"), "").1.contains(&text));
+}
+
+/// Requests snapshots until one is refused. Returns how many have come so soon that the server
+/// cannot have stopped waiting for their entries.
+fn save_until_refused(addr: SocketAddr, secret: &str) -> usize {
+    /// The server's `RECORD_WAIT`.
+    const WAIT_FOR_ENTRY: Duration = Duration::from_secs(2);
+    let mut saved = 0;
+    for _ in 0..200 {
+        let began = Instant::now();
+        let mut stream = TcpStream::connect(addr).unwrap();
+        write!(stream, "GET /v1/snapshot?token={secret} HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
+        let mut status = String::new();
+        BufReader::new(stream).read_line(&mut status).unwrap();
+        if !status.contains(" 200 ") {
+            break;
+        }
+        saved += usize::from(began.elapsed() < WAIT_FOR_ENTRY);
+    }
+    saved
+}
+
+#[test]
+fn a_token_that_is_deleted_during_its_snapshot_gets_it_only_with_an_entry() {
+    let Some(lab) = lab!() else { return };
+    let agent = start(&lab);
+    let addr = agent.http();
+    for round in 0..10 {
+        let (thief, accessor) = token(&agent, &format!("thief-{round}"), r#"acl = "write""#);
+        let saved: usize = thread::scope(|scope| {
+            let savers = [(); 4].map(|()| scope.spawn(|| save_until_refused(addr, &thief)));
+            ok(&agent, &format!("acl token delete -accessor-id={accessor}"));
+            savers.into_iter().map(|saver| saver.join().unwrap()).sum()
+        });
+        eventually("each snapshot has an entry", SOON, || {
+            let all = entries(&agent, MANAGEMENT, "kind=snapshot&limit=1000");
+            all.iter().filter(|entry| entry.to_string().contains(&accessor)).count() >= saved
+        });
+    }
 }
 
 #[test]

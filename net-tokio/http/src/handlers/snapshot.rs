@@ -35,7 +35,11 @@ use store::{
         migration::{CALLER_IDENTITY, Phase, parse_losses},
     },
 };
-use tokio::{io::DuplexStream, sync::mpsc, time::timeout};
+use tokio::{
+    io::DuplexStream,
+    sync::{mpsc, oneshot},
+    time::timeout,
+};
 
 use crate::{
     call::Call,
@@ -114,7 +118,7 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
             Err(e) => return Err(e.into()),
         }
     }
-    record(handle, call).await;
+    record(handle, call).await?;
     let view = handle.view();
     let (sender, parts) = thread::channel(MAX_QUEUED_PARTS);
     spawn_blocking(move || {
@@ -137,23 +141,40 @@ pub(crate) async fn save(handle: &AgentHandle, call: &Call<'_>) -> Result<Reply,
 ///
 /// A backup matters most when the cluster takes no writes, so a failure does not stop it. The write
 /// has its own task, which goes on if the caller hangs up or the leader is slow.
-async fn record(handle: &AgentHandle, call: &Call<'_>) {
-    let handle = handle.clone();
+///
+/// # Errors
+/// Fails if the leader refuses the entry because the caller has just lost its permission.
+/// Otherwise, a caller could avoid the entry by deleting its own token at the right moment.
+async fn record(handle: &AgentHandle, call: &Call<'_>) -> Result<(), ApiError> {
+    let (report_refusal, refusal) = oneshot::channel();
+    let recorder = handle.clone();
     let caller = call.caller.clone();
     let accessor = call.who().accessor().to_owned();
-    let recording = task::spawn(async move {
-        let error = match handle.store().run(&caller, RecordSnapshot {}).await {
+    task::spawn(async move {
+        let refusal = match recorder.store().run(&caller, RecordSnapshot {}).await {
             Ok(Ok(_)) => return,
             Ok(Err(refusal)) => refusal.to_string(),
-            Err(e) => e.to_string(),
+            Err(StoreError::Denied(why)) => why,
+            Err(e) => return warn_unrecorded(&accessor, &e.to_string()),
         };
-        tracing::warn!(
-            accessor,
-            error,
-            "the journal may lack that token {accessor:?} has saved a snapshot: {error}"
-        );
+        if let Err(unheard) = report_refusal.send(refusal) {
+            warn_unrecorded(&accessor, &unheard);
+        }
     });
-    let _ = timeout(RECORD_WAIT, recording).await;
+    if let Ok(Ok(refusal)) = timeout(RECORD_WAIT, refusal).await {
+        handle.access().catch_up().await;
+        call.check_again(handle).await?;
+        warn_unrecorded(call.who().accessor(), &refusal);
+    }
+    Ok(())
+}
+
+fn warn_unrecorded(accessor: &str, error: &str) {
+    tracing::warn!(
+        accessor,
+        error,
+        "the journal may lack that token {accessor:?} has saved a snapshot: {error}"
+    );
 }
 
 /// `PUT /v1/snapshot`. For a snapshot from Consul, the reply lists what the import has left out.
