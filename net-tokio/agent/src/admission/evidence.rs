@@ -83,7 +83,11 @@ pub(super) fn obstacle(
     }
     let is_member = |id: &NodeId| view.member(*id).is_some();
     if !host.peers.is_empty() && !host.peers.iter().chain(&host.node_id).any(is_member) {
-        return Some("the agent of this host knows no member of the invitation's cluster".into());
+        return Some(
+            "the agent of this host knows no member of the invitation's cluster (in a federation, \
+             invite the host on a server of its own datacenter)"
+                .into(),
+        );
     }
     let is_own = |ip: IpAddr| ip == from.to_canonical() || host.addresses.contains(&ip);
     let alike = host.node_id.and_then(|id| view.member(id)).into_iter();
