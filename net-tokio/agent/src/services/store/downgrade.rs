@@ -178,6 +178,9 @@ mod tests {
             let mut older: Value = serde_json::from_slice(&older).unwrap();
             older.as_object_mut().unwrap().remove("checksum");
             let newer = serde_json::to_value(Stored::load(&dir).unwrap()).unwrap();
+            // The file `services.alive` can have a later time.
+            let alive = older.as_object_mut().unwrap().remove("alive");
+            assert!(newer["alive"].as_u64() >= alive.and_then(|time| time.as_u64()));
             assert!(is_part(&older, &newer), "{}:\n{older:#}\n{newer:#}", dir.display());
             count += 1;
         }
