@@ -3,7 +3,7 @@
 //!
 //! An activity *keeps failing* for a subject, such as one DNS server, if it has failed several
 //! times without a success or a long pause in between. To report a further kind of failure, add a
-//! row to [`Activity::row`], and record its failures in the agent. No other code is needed.
+//! row to `Activity::row`, and record its failures in the agent. No other code is needed.
 
 use std::time::Duration;
 
