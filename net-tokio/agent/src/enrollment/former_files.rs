@@ -21,7 +21,7 @@ use crate::rpc::keys::FormerReach;
 pub const REQUEST: &str = "adoption-request";
 /// The file with the [`RekeyRequest`].
 pub const REKEY_REQUEST: &str = "rekeying-request";
-/// The directory with [`REACH`], [`TOKENS`] and the certificates that the former CA has issued.
+/// The directory with `REACH`, `TOKENS` and the certificates that the former CA has issued.
 pub const FORMER: &str = "former-trust";
 /// The file that says who may connect with the former settings. Without it, nobody may.
 const REACH: &str = "reach";
