@@ -75,14 +75,15 @@ use repairs::Audience;
 use report::{Survey, is_expected};
 
 /// The advice that does not affect the exit code of `doctor`. See [`Examination::reminders`].
+/// Advice that quotes a KV key is left out unless `reads_key` allows that key.
 #[doc(hidden)]
-pub fn reminders(survey: &Survey) -> Vec<Finding> {
+pub fn reminders(survey: &Survey, reads_key: &dyn Fn(&str) -> bool) -> Vec<Finding> {
     [
         setup::reminders(survey),
         hosts::reminders(survey),
         outside::reminders(survey),
         repairs::observed(survey, Audience::Reminders),
-        repeated::reminders(survey),
+        repeated::reminders(survey, reads_key),
         repairs::maintenance(&survey.view),
     ]
     .concat()

@@ -101,7 +101,7 @@ fn mesh_findings(survey: &Survey) -> usize {
 fn doctor_reads_the_maintenance_modes_of_a_node_once() {
     let survey = survey(crowded("_service_maintenance:", Critical), &["api".into()]);
     assert_linear(|| assert_eq!(mesh_findings(&survey), 1));
-    let found = reminders(&survey);
+    let found = reminders(&survey, &|_| true);
     assert_eq!(found.iter().filter(|f| f.is(FindingId::InMaintenance)).count(), CROWD);
 }
 

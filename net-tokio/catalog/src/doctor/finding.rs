@@ -41,9 +41,6 @@ pub struct Finding {
     /// it reveals an agent's internal state, and is shown only to callers with `agent:read` there.
     #[serde(skip)]
     pub is_observable: bool,
-    /// The KV key that the finding names. Only callers who may read that key get the finding.
-    #[serde(skip)]
-    pub key: Option<String>,
 }
 
 // `id` is a string, because a finding from an agent of another version can have an ID that this
@@ -68,7 +65,6 @@ impl Finding {
             cause,
             fix,
             is_observable: false,
-            key: None,
         }
     }
 

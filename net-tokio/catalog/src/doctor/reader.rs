@@ -22,25 +22,28 @@ impl Reader<'_> {
             && self.who.may(Kind::Agent, node, Access::Read)
     }
 
+    /// Whether the reader may read a KV key, and so learn of failed requests for it.
+    pub fn reads_key(&self, key: &str) -> bool {
+        self.who.may(Kind::Key, key, Access::Read)
+    }
+
     /// Whether a finding is meant for this reader at all. Those about the tokens of clients are
-    /// only for administrators of ACLs, and those about a key only for its readers, so a result
-    /// without them is still complete.
+    /// only for administrators of ACLs, so a result without them is still complete.
     pub fn is_addressed(&self, f: &Finding) -> bool {
-        if f.key.as_ref().is_some_and(|key| !self.who.may(Kind::Key, key, Access::Read)) {
-            return false;
-        }
         !f.has(Property::RevealsClientTokens) || self.who.may_whole(Whole::Acl, Access::Read)
     }
 
     /// A report without the observations whose findings are not [meant](Self::is_addressed) for
-    /// this reader, or name a service that has left the catalog and that the reader may not read.
+    /// this reader, or name a KV key or a departed service that the reader may not read.
     pub fn addressed_part(&self, report: &Report) -> Report {
         let mut part = report.clone();
         part.notices.retain(|notice| match serde_json::from_str(&notice.detail) {
             Ok(Observation::ClientTokenExpires { .. } | Observation::ClientTokenRefused(_)) => {
                 self.who.may_whole(Whole::Acl, Access::Read)
             }
-            Ok(Observation::Repeated(repeated)) => self.may_read(&repeated.finding()),
+            Ok(Observation::Repeated(repeated)) => {
+                repeated.is_for(&|key| self.reads_key(key)) && self.may_read(&repeated.finding())
+            }
             _ => true,
         });
         part

@@ -198,6 +198,8 @@ pub(super) fn describe(m: &Member, seen: &Observation) -> Option<Finding> {
         .about(service),
         Observation::Denied(denial) => denied(denial),
         Observation::PortClosed(port) => closed(port),
+        // Only `repeated` knows whether the reader may read the key.
+        Observation::Repeated(repeated) if repeated.key.is_some() => return None,
         Observation::Repeated(repeated) => repeated.finding(),
         Observation::HungUp { source, destination } => Finding::new(
             FindingId::NoReply,

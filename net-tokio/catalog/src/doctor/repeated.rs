@@ -11,7 +11,14 @@ use super::{
 use crate::view::Member;
 
 impl Repeated {
-    /// The finding, without the node that has reported the failures.
+    /// Whether a reader may learn of these failures, whose texts can quote a KV key. `reads_key`
+    /// says whether that reader may read a key.
+    pub(super) fn is_for(&self, reads_key: &dyn Fn(&str) -> bool) -> bool {
+        self.key.as_deref().is_none_or(reads_key)
+    }
+
+    /// The finding, without the node that has reported the failures. It does not tell whether it
+    /// quotes a KV key, so check [`Self::is_for`] first.
     pub(super) fn finding(&self) -> Finding {
         let row = self.activity.row();
         let mut cause = row.cause.replace("{}", &self.subject);
@@ -23,7 +30,6 @@ impl Repeated {
         }
         let mut finding = Finding::new(row.id, cause, self.fix());
         finding.services.extend(self.service.clone());
-        finding.key.clone_from(&self.key);
         finding.is_observable = row.is_observable;
         if row.is_reminder { finding.into_advice() } else { finding }
     }
@@ -78,7 +84,7 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
         let is_explained = row.explained_by.is_some_and(|property| {
             found.iter().any(|f| f.has(property) && f.nodes.contains(m.record.name.as_str()))
         });
-        if !row.is_reminder && !is_explained {
+        if !row.is_reminder && !is_explained && repeated.key.is_none() {
             faults.push(repeated.finding().on(m));
         }
     }
@@ -86,20 +92,25 @@ pub(super) fn examine(survey: &Survey, found: &mut Vec<Finding>) {
 }
 
 /// The repeated failures that a healthy cluster can have, too.
-pub(super) fn reminders(survey: &Survey) -> Vec<Finding> {
+pub(super) fn reminders(survey: &Survey, reads_key: &dyn Fn(&str) -> bool) -> Vec<Finding> {
     let meant = reported(survey).filter(|(_, repeated)| {
         let row = repeated.activity.row();
-        row.is_reminder && !row.is_for_name
+        row.is_reminder && !row.is_for_name && repeated.is_for(reads_key)
     });
     meant.map(|(m, repeated)| repeated.finding().on(m)).collect()
 }
 
 /// The failed requests for `service`, or for the KV key `name`.
-pub(super) fn of_name(survey: &Survey, name: &str, service: &str) -> Vec<Finding> {
+pub(super) fn of_name(
+    survey: &Survey,
+    name: &str,
+    service: &str,
+    reads_key: &dyn Fn(&str) -> bool,
+) -> Vec<Finding> {
     let meant = reported(survey).filter(|(_, repeated)| {
         let is_service = repeated.service.as_ref().is_some_and(|one| same(one, service));
         let is_key = repeated.key.as_ref().is_some_and(|key| concerns_key(key, name));
-        repeated.activity.row().is_for_name && (is_service || is_key)
+        repeated.activity.row().is_for_name && (is_service || is_key) && repeated.is_for(reads_key)
     });
     meant.map(|(m, repeated)| repeated.finding().on(m)).collect()
 }

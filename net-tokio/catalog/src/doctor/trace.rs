@@ -235,7 +235,8 @@ pub fn trace(survey: &Survey, found: &[Finding], asked: &Inquiry, reader: Reader
         steps,
         ..Trace::default()
     };
-    let requests = repeated::of_name(survey, &asked.name, &asked.service);
+    let requests =
+        repeated::of_name(survey, &asked.name, &asked.service, &|key| reader.reads_key(key));
     trace.findings.extend(merge(requests.into_iter().filter(|f| reader.may_read(f))));
     defer_hypothetical_denial(&mut trace, asked);
     // Some protocols have no replies, so silence makes no step fail.

@@ -222,7 +222,8 @@ pub(crate) async fn path(server: &ServerState, call: &Call<'_>) -> Result<Reply,
             found = diagnose_hosts(survey, hosts.as_deref(), &|f| reader.may_read(f)).findings;
             let own = own_connections(survey, &found);
             found.extend(own.into_iter().filter(|f| reader.may_read(f)));
-            found.extend(reminders(survey).into_iter().filter(|f| reader.may_read(f)));
+            let reminders = reminders(survey, &|key| reader.reads_key(key));
+            found.extend(reminders.into_iter().filter(|f| reader.may_read(f)));
         }
         Ok(call.reply(&trace(&current, &found, &inquiry, reader)))
     });
@@ -260,7 +261,8 @@ fn diagnose(
     }
     // A hidden reminder is no gap in the diagnosis. Anybody can cause one, with a refused request.
     let has_hidden_finding = has_hidden.get();
-    let reminders = merge(reminders(survey).into_iter().filter(may_read));
+    let reminders = reminders(survey, &|key| reader.reads_key(key));
+    let reminders = merge(reminders.into_iter().filter(may_read));
     let mut names = view.members().map(|m| m.record.name.as_str());
     let sees_all = (if is_local { sees_inside(own) } else { names.all(sees_inside) })
         && view.hosts.iter().all(|m| reads(Kind::Node, m.record.name.as_str()))
