@@ -274,7 +274,13 @@ fn a_removed_datacenter_returns_only_with_new_secrets_and_its_leaked_hosts_get_n
     eventually("the former service CA signs", SOON, || leaf("early").status == 200);
     once(t1, &link);
     eventually("dc2 has the new service CA", SOON, || active(&first) == active(&second));
-    eventually("it is refused", SOON, || leaf("late").body.contains("the service CA is new"));
+    until("it is refused", SOON, || {
+        let reply = leaf("late");
+        if reply.body.contains("the service CA is new") {
+            return Ok(());
+        }
+        Err(format!("{} {}\n{}\n{}", reply.status, reply.body, client.tail(), second.tail()))
+    });
     once(d1, &t1.invite(""));
     eventually("the new token gets one", SOON, || leaf("late").status == 200);
 }
