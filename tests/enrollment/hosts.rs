@@ -13,7 +13,7 @@ use std::{
 use crate::{
     enrollment::joining::Host,
     servers::encrypted_snapshots::{PRIVATE, PUBLIC},
-    support::{Agent, Lab, eventually, lab, until},
+    support::{Agent, Lab, eventually, lab, quorate, until},
 };
 
 pub(crate) const SOON: Duration = Duration::from_secs(60);
@@ -392,6 +392,41 @@ fn a_confined_client_says_where_to_start_a_migration() {
         let has_advice = reply.body.contains("run 'quorate migrate start' on a server");
         if reply.status == 403 && has_advice { Ok(()) } else { Err(reply.body) }
     });
+}
+
+#[test]
+fn hosts_fails_instead_of_leaving_out_unfinished_work() {
+    let Some(_lab) = lab!() else { return };
+    // Runs `hosts` at an agent that has one host, and gives this reply to the route `failing`.
+    let hosts = |failing: &'static str, status: u16, reply: &'static str| {
+        let agent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = format!("-http-addr={}", agent.local_addr().unwrap());
+        thread::spawn(move || {
+            for mut stream in agent.incoming().flatten() {
+                let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+                let head = String::from_iter(lines.take_while(|line| !line.is_empty()));
+                let (status, body) = match head.split([' ', '?']).nth(1).unwrap_or_default() {
+                    path if path == failing => (status, reply),
+                    "/v1/agent/members" => (200, "[]"),
+                    "/v1/quorate/hosts" => (200, r#"[{"Node": "s1"}]"#),
+                    _ => (404, ""),
+                };
+                let _ = write!(stream, "HTTP/1.0 {status} \r\n\r\n{body}");
+            }
+        });
+        quorate(&["hosts", &address])
+    };
+    for route in ["/v1/quorate/adoption", "/v1/quorate/rotation"] {
+        // A rekeying deletes the management token between two requests.
+        for (status, reply) in [(403, "ACL not found"), (500, "No cluster leader")] {
+            let output = hosts(route, status, reply);
+            assert!(output.code == Some(1) && output.stderr.contains(reply), "{output:?}");
+        }
+        for (status, reply) in [(403, "Permission denied"), (404, ""), (501, "upgrade it")] {
+            let output = hosts(route, status, reply);
+            assert!(output.code == Some(0) && output.stdout.contains("s1"), "{output:?}");
+        }
+    }
 }
 
 #[test]

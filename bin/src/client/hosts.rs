@@ -63,15 +63,14 @@ async fn show(p: &Parsed, client: &Client) -> CommandResult {
     let mut members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
     let absent = if client.is_filtered() { "unknown" } else { "missing" };
     let mut hosts: Vec<HostSummary> = client.get(PATH).await.context("Error")?;
-    // Version 0.7 lacks the route.
-    let adoption = adoption::read(client).await.unwrap_or_default();
+    let adoption = if_offered(adoption::read(client).await).context("Error")?;
     let adopting = adoption.map(|one| adoption::progress(&one, &members)).unwrap_or_default();
     members.sort_by_key(|m| m.status() == "alive");
     let members: BTreeMap<_, _> = members.iter().map(|m| (m.name.to_lowercase(), m)).collect();
     let mut rotation = Rotation::default();
     // A cluster without `init` has no records at all.
     if !hosts.is_empty() || !adopting.is_empty() {
-        rotation = read_rotation(client).await;
+        rotation = if_offered(read_rotation(client).await).context("Error")?;
         hosts.extend(being_evicted(&rotation, &hosts));
         hosts.extend(without_record(&members, &hosts));
         hosts.sort_by(|a, b| a.node.cmp(&b.node));
@@ -112,10 +111,22 @@ async fn show(p: &Parsed, client: &Client) -> CommandResult {
     Ok(code)
 }
 
-/// The leader's unfinished work. It is empty for a token without `keyring:read`, and with version
-/// 0.6, whose leader does no such work.
-async fn read_rotation(client: &Client) -> Rotation {
-    client.get("/v1/quorate/rotation").await.unwrap_or_default()
+/// An answer about unfinished work. It is empty if the agent or the leader is too old for the
+/// route, or if the token lacks its permission. No other failure may look like finished work.
+fn if_offered<T: Default>(answer: Result<T, HttpError>) -> Result<T, HttpError> {
+    match answer {
+        Err(e @ HttpError::Status { code: 403 | 404 | 501, .. })
+            if Refusal::of(&e) != Refusal::UnknownToken =>
+        {
+            Ok(T::default())
+        }
+        answer => answer,
+    }
+}
+
+/// The leader's unfinished evictions and rotations. This needs `keyring:read`, and version 0.7.
+async fn read_rotation(client: &Client) -> Result<Rotation, HttpError> {
+    client.get("/v1/quorate/rotation").await
 }
 
 fn progress(rotation: &Rotation) -> String {
@@ -155,7 +166,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     let known = client.get::<Vec<HostSummary>>(&format!("{PATH}?node={}", escape(name))).await;
     let known = known.context("Error reading the host's record")?;
     let members: Vec<Member> = client.get("/v1/agent/members").await.context("Error")?;
-    let was_evicting = read_rotation(client).await.eviction(name).is_some();
+    let was_evicting = read_rotation(client).await.is_ok_and(|all| all.eviction(name).is_some());
     // Evicting the last missing server ends the first phase of an adoption or a rekeying. The
     // management token of this server is then unknown until the server has enrolled.
     let adoption = adoption::read(client).await.ok().flatten();
@@ -181,7 +192,7 @@ pub(super) async fn evict(client: &Client, name: &str) -> CommandResult {
     if !said.is_empty() {
         return refuse(format!("Error: {}", String::from_utf8_lossy(&said)));
     }
-    let eviction = read_rotation(client).await.eviction(name).cloned();
+    let eviction = read_rotation(client).await.unwrap_or_default().eviction(name).cloned();
     if known.iter().any(|host| host.server) || eviction.is_some_and(|one| one.server) {
         output::say(&format!(
             "Warning: {name} was a server, so its disk still has the secrets of the cluster: the \
