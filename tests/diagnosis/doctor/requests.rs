@@ -142,6 +142,11 @@ fn doctor_on_a_server_names_the_clients_whose_requests_for_a_key_keep_failing() 
         let are_named = is_named(&deleted_id) && is_named(&narrow_id);
         if statuses == [403; 2] && are_named { Ok(()) } else { Err(shown) }
     });
+
+    let (operator, _) = token(&one, "operator", OPERATOR);
+    let shown = |secret: &str| ask(&one, secret, "GET", "/v1/quorate/doctor", "").1;
+    assert!(shown(MANAGEMENT).contains("app/db"), "{}", shown(MANAGEMENT));
+    assert!(!shown(&operator).contains("app/db"), "only readers of the key learn its name");
 }
 
 #[test]
