@@ -78,7 +78,7 @@ const PRIVILEGES: [(&str, &str); 3] =
 const LIST: &str = "-remove=* -allow=a* -allow=cache* -allow=job -allow=solo -allow=web*";
 /// A key that has the path of each snapshot, as its value in that snapshot.
 const SAVED_KEY: &str = "/v1/kv/saved";
-/// Time in which a server that has been cut off learns that the rekeying is over.
+/// Time in which a host that has been cut off learns that the rekeying is over.
 const CATCH_UP_TIME: Duration = Duration::from_secs(30);
 /// Time in which all agents have the ACLs and CAs of a restored snapshot.
 const SPREAD_TIME: Duration = Duration::from_secs(3);
@@ -291,7 +291,23 @@ impl World {
         self.await_phase(&["done"])?;
         self.repair_servers();
         self.expect_shut_out(CATCH_UP_TIME)?;
+        self.await_new_gossip_key()?;
         self.expect_no_new_secret()
+    }
+
+    /// Starts the hosts that have joined, and gives them time to agree on the gossip key. A host
+    /// that was off during the rotation has the stolen key until it returns.
+    fn await_new_gossip_key(&mut self) -> Option<()> {
+        let joined = self.adoption.joined.clone();
+        joined.iter().for_each(|host| self.start(*host));
+        let path = format!("{DATA_DIR}/serf/local.keyring");
+        let end = self.now() + CATCH_UP_TIME;
+        while self.now() < end
+            && joined.iter().any(|host| self.text_of(*host, &path) != self.text_of(0, &path))
+        {
+            self.wait(RETRY_INTERVAL)?;
+        }
+        Some(())
     }
 
     /// Checks that no trick works, at the latest after `patience`.
