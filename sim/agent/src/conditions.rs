@@ -13,6 +13,9 @@
 //!   again, an agent was told to stop, the clocks jump, or a snapshot is restored.
 //! - For 60 s after the cluster is rebuilt from a snapshot with `quorate init -restore`.
 //!
+//! The others have 15 s instead of 6 s to notice the death of an agent that has run for less than
+//! 2.5 s, because it may not have sent a heartbeat yet.
+//!
 //! Time bounds are not checked on a host with packet loss, a small MTU or a slow disk, or with TLS
 //! and a clock that is wrong by more than a minute. A burst of writes suspends those that need the
 //! servers. A limited bandwidth suspends none. Invariants without a time bound hold at all times.
@@ -42,6 +45,8 @@ pub(crate) use migration::{CONSUL_DELAY, Migration};
 pub(crate) const DETECTION: Duration = Duration::from_secs(6);
 /// Time in which an agent that is reachable again has caught up.
 pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
+/// Time in which a new agent has joined, has found its observers, and has sent a first heartbeat.
+const FIRST_HEARTBEAT: Duration = Duration::from_millis(2500);
 /// An agent that is down for less than this is back before its sessions end.
 const SHORT_ABSENCE: Duration = Duration::from_secs(4);
 /// If several hosts stop answering within this time of each other, agents suspect a partition. For
@@ -117,6 +122,9 @@ pub(crate) struct Conditions {
     hosts: Vec<HostState>,
     /// When the cluster must have coped with the last change of each host.
     settles_at: Vec<Duration>,
+    /// For each host whose agent has died before its first heartbeat, when the regular probes must
+    /// have found that out.
+    probed_at: Vec<Duration>,
     /// For each host, the time from which the leader must consider it healthy, and so must not
     /// invalidate its sessions.
     healthy_from: Vec<Duration>,
@@ -149,6 +157,7 @@ impl Conditions {
             servers,
             hosts: vec![HostState::default(); hosts],
             settles_at: vec![RECOVERY; hosts],
+            probed_at: vec![Duration::ZERO; hosts],
             healthy_from: vec![RECOVERY; hosts],
             troubled_at: vec![None; hosts],
             down_for: vec![Duration::ZERO; hosts],
@@ -172,6 +181,10 @@ impl Conditions {
             let old = &self.hosts[host];
             if state != *old {
                 self.settles_at[host] = self.settles_at[host].max(now + old.time_to_settle(&state));
+                if old.started_at.is_some() && state.started_at.is_none() {
+                    let is_new = old.started_at.is_some_and(|at| now < at + FIRST_HEARTBEAT);
+                    self.probed_at[host] = if is_new { now + RECOVERY } else { now };
+                }
                 if state.address != old.address {
                     self.healthy_from[host] = now + RECOVERY;
                 }
@@ -409,7 +422,8 @@ impl Conditions {
         (0..self.hosts.len())
             .filter(|other| *other != host)
             .find_map(|o| self.linked_since(host, o))?;
-        self.since(0..self.hosts.len())
+        let latest = self.since(0..self.hosts.len())?.max(self.probed_at[gone]);
+        (latest <= self.now).then_some(latest)
     }
 
     /// Since when all requests to the agent of `host` must succeed: it reaches a server that is
