@@ -142,6 +142,11 @@ pub(super) fn installation(
     };
     let mut peers = Vec::from_iter(state.iter().flat_map(|state| state.peers.iter()));
     peers.sort_by_key(|peer| !peer.role.is_server());
+    // Without a server, the peers do not tell which cluster this is. Hosts that were locked out
+    // together know only each other, and their cluster has forgotten them.
+    if !peers.iter().any(|peer| peer.role.is_server()) {
+        peers.clear();
+    }
     // The settings of an agent that has only flags may lead to no address.
     let advertised = site.plan().ok().map(|plan| plan.agent.pool.advertise.ip());
     let addresses =

@@ -114,6 +114,16 @@ impl Plan {
         self.command(Kind::Adopt, servers[0]);
         servers[1..].iter().for_each(|server| self.command(Kind::Enroll, *server));
     }
+
+    /// Adds the step `lock-out`. Sometimes it meets all clients: they still run, and none has joined.
+    fn lock_out(&mut self) {
+        let Scenario { seed, servers, steps, .. } = &mut self.scenario;
+        if Random::new(*seed, "lock-out").percent(30) {
+            let is_dropped = |kind| matches!(kind, Kind::Enroll | Kind::Poweroff);
+            steps.retain(|step| step.host < *servers || !is_dropped(step.kind));
+        }
+        self.add(10_000, Kind::LockOut, 0, 0);
+    }
 }
 
 /// Consecutive seeds cycle through the kinds of clusters. One round in three has no faults.
@@ -143,7 +153,7 @@ pub(super) fn generate(seed: u64, is_dense: bool) -> Scenario {
         if plan.random.percent(30) {
             plan.add(10_000, Kind::Age, 0, 170);
         }
-        plan.add(10_000, Kind::LockOut, 0, 0);
+        plan.lock_out();
         if plan.random.percent(fault_percent) {
             plan.fault();
         }
@@ -186,7 +196,7 @@ pub(super) fn generate_rekeying(seed: u64, is_dense: bool) -> Scenario {
         plan.add(10_000, Kind::Age, 0, 170);
     }
     if seed.is_multiple_of(3) {
-        plan.add(10_000, Kind::LockOut, 0, 0);
+        plan.lock_out();
         if plan.random.percent(30) {
             plan.add(10_000, Kind::Rewind, 0, 0);
         }
