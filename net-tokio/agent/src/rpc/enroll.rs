@@ -91,7 +91,7 @@ pub struct Installation {
     /// The Raft cluster of a server's data.
     pub cluster: Option<ClusterId>,
     pub addresses: Vec<IpAddr>,
-    /// From a host that is being adopted: some members that its agent has known, if one is a server.
+    /// From a host that is being adopted: some members that it has known, if one is a server.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<NodeId>,
 }

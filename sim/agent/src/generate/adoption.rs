@@ -115,7 +115,7 @@ impl Plan {
         servers[1..].iter().for_each(|server| self.command(Kind::Enroll, *server));
     }
 
-    /// Adds the step `lock-out`. Sometimes it meets all clients: they still run, and none has joined.
+    /// Adds the step `lock-out`. Sometimes all clients still run then, and none has joined.
     fn lock_out(&mut self) {
         let Scenario { seed, servers, steps, .. } = &mut self.scenario;
         if Random::new(*seed, "lock-out").percent(30) {
