@@ -66,7 +66,7 @@ use crate::{
 use adoption::PhaseWatch;
 use disk::{Found, Writer};
 use jobs::{Jobs, STEP_RECORDS};
-use leader_transfer::{older_leader, relieve, unseen_leader};
+use leader_transfer::{may_be_cut_off, older_leader, relieve, unseen_leader};
 use meters::{InstallMeter, LogAge, measure_saturation};
 use outbox::Outbox;
 use sessions::judge;
@@ -92,6 +92,8 @@ const CONNECT_TICKS: u64 = 40;
 const LEADER_VERSION_TICKS: u64 = 60;
 /// Minimum ticks between two requests that a leader step down because gossip lists it as failed.
 const UNSEEN_LEADER_TICKS: u64 = 10;
+/// Ticks that a leader gets to refute its failure after this server may have been cut off.
+const HEALING_TICKS: u64 = 60;
 /// Longest time that a server with an empty Raft database waits at startup for a gossip sync with
 /// its former peers, which may have the data.
 const FORMER_SERVERS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -243,7 +245,7 @@ struct Driver {
     has_skipped_rebase: bool,
     /// The fault of this server's disk, as of the previous tick.
     disk_fault: Option<Fault>,
-    /// The earliest tick at which a leader that gossip lists as failed is asked again to step down.
+    /// The earliest tick at which a leader that gossip lists as failed is asked to step down.
     relieves_from: u64,
     overload_log: LogLimit,
     log_age: LogAge,
@@ -437,6 +439,9 @@ impl Driver {
             && let Some(leader) = older_leader(&view, replica)
         {
             relieve(&self.leader_client, leader);
+        }
+        if self.server.replica().is_some_and(|replica| may_be_cut_off(&view, replica)) {
+            self.relieves_from = self.ticks + HEALING_TICKS;
         }
         // Ask the Raft leader to step down if gossip lists it as failed. Check on every tick,
         // because a leader that can still send packets quickly refutes its failure.

@@ -61,3 +61,8 @@ pub(super) fn unseen_leader(view: &View, replica: &Replica) -> Option<NodeId> {
         && lead::members(view).obstacle().is_none();
     is_unseen.then_some(leader)
 }
+
+/// Whether this server may be cut off, so that the failures that it lists say nothing about others.
+pub(super) fn may_be_cut_off(view: &View, replica: &Replica) -> bool {
+    replica.leader().is_none() || view.doubt().is_some()
+}
