@@ -11,6 +11,8 @@
 //!   is blocked, or a burst of writes ends.
 //! - For 15 s after a link is repaired, an address changes, a disk fills, gets space or is fast
 //!   again, an agent was told to stop, the clocks jump, or a snapshot is restored.
+//! - Until 15 s after a client has fetched a gossip key that was replaced in its absence. It has
+//!   60 s to fetch the key, once it reaches the servers again.
 //! - For 60 s after the cluster is rebuilt from a snapshot with `quorate init -restore`.
 //!
 //! The others have 15 s instead of 6 s to notice the death of an agent that has run for less than
@@ -49,6 +51,8 @@ pub(crate) const RECOVERY: Duration = Duration::from_secs(15);
 const FIRST_HEARTBEAT: Duration = Duration::from_millis(2500);
 /// An agent that is down for less than this is back before its sessions end.
 const SHORT_ABSENCE: Duration = Duration::from_secs(4);
+/// Time in which a client that is reachable again has fetched a gossip key that it has missed.
+const KEY_FETCH: Duration = Duration::from_secs(60);
 /// If several hosts stop answering within this time of each other, agents suspect a partition. For
 /// [`GROUP_PATIENCE`], a lookup may then return those hosts' service instances if it finds no
 /// others.
@@ -75,6 +79,8 @@ pub(crate) struct HostState {
     /// Whether the agent has missed the beginning of a rekeying, and no server runs to tell it. It
     /// still checks gossip with the former authority.
     pub(crate) misses_rekeying: bool,
+    /// Whether the agent encrypts with a gossip key that the servers have dropped.
+    pub(crate) has_old_key: bool,
 }
 
 impl HostState {
@@ -128,6 +134,8 @@ pub(crate) struct Conditions {
     /// For each host, the time from which the leader must consider it healthy, and so must not
     /// invalidate its sessions.
     healthy_from: Vec<Duration>,
+    /// When each host must have the gossip key, if it was replaced during the host's last absence.
+    key_due_at: Vec<Duration>,
     /// Each agent's total downtime since it last ran past its deadline in `settles_at`.
     down_for: Vec<Duration>,
     /// When each host was last down, or had a network fault.
@@ -159,6 +167,7 @@ impl Conditions {
             settles_at: vec![RECOVERY; hosts],
             probed_at: vec![Duration::ZERO; hosts],
             healthy_from: vec![RECOVERY; hosts],
+            key_due_at: vec![Duration::ZERO; hosts],
             troubled_at: vec![None; hosts],
             down_for: vec![Duration::ZERO; hosts],
             ..Self::default()
@@ -177,7 +186,9 @@ impl Conditions {
             self.disturb_all();
         }
         let mut has_changed = false;
-        for (host, state) in states.enumerate() {
+        for (host, mut state) in states.enumerate() {
+            // An old key excuses only a host that may count as failed, and only for a time.
+            state.has_old_key &= now < self.healthy_from[host].min(self.key_due_at[host]);
             let old = &self.hosts[host];
             if state != *old {
                 self.settles_at[host] = self.settles_at[host].max(now + old.time_to_settle(&state));
@@ -212,7 +223,11 @@ impl Conditions {
                 Some(_) if self.settles_at[host] <= now => Duration::ZERO,
                 Some(_) => self.down_for[host],
             };
-            if self.down_for[host] > SHORT_ABSENCE || !self.is_heard(host) {
+            let is_absent = self.down_for[host] > SHORT_ABSENCE || !self.is_heard(host);
+            if is_absent {
+                self.key_due_at[host] = now + KEY_FETCH;
+            }
+            if is_absent || self.hosts[host].has_old_key {
                 self.healthy_from[host] = now + RECOVERY;
             }
         }
@@ -350,7 +365,9 @@ impl Conditions {
     }
 
     fn are_linked(&self, a: usize, b: usize) -> bool {
-        self.hosts[a].is_up() && self.hosts[b].is_up() && self.passes(a, b)
+        let (first, second) = (&self.hosts[a], &self.hosts[b]);
+        let share_a_key = first.has_old_key == second.has_old_key;
+        first.is_up() && second.is_up() && share_a_key && self.passes(a, b)
     }
 
     /// Number of blocked ports, and of pairs of hosts with a cut link.
@@ -513,6 +530,23 @@ mod tests {
         assert_eq!(spared(|hosts| hosts[0].has_slow_disk = true), [0, 1, 2, 3]);
         assert!(spared(|hosts| hosts[0].faults.loss_percent = 5).is_empty());
         assert!(spared(|hosts| hosts[..2].iter_mut().for_each(|h| h.is_full = true)).is_empty());
+    }
+
+    #[test]
+    fn an_old_gossip_key_excuses_only_a_host_that_was_absent_and_only_for_a_minute() {
+        let is_linked = |was_absent: bool, time: Duration| {
+            let mut conditions = after(RECOVERY, |hosts| hosts[3].faults.side = was_absent);
+            let mut states = conditions.hosts.clone();
+            states[3] = HostState { has_old_key: true, ..states[0].clone() };
+            for second in 1..=time.as_secs() {
+                let now = 2 * RECOVERY + Duration::from_secs(second);
+                conditions.update(now, false, states.iter().cloned());
+            }
+            conditions.linked_since(0, 3).is_some()
+        };
+        assert!(is_linked(false, DETECTION));
+        assert!(!is_linked(true, KEY_FETCH));
+        assert!(is_linked(true, KEY_FETCH + RECOVERY));
     }
 
     #[test]

@@ -387,6 +387,7 @@ impl World {
             let skew_ms = machine.clock_offset_ms.load(Relaxed) - self.skipped_ms;
             let is_frozen = program.process.borrow().as_ref().is_some_and(|p| p.is_frozen());
             let misses_rekeying = self.misses_rekeying(host);
+            let has_old_key = is_running && self.has_old_key(host);
             let disk = lock(&machine.disk);
             HostState {
                 started_at: (is_running && !is_frozen).then_some(program.started_at),
@@ -398,6 +399,7 @@ impl World {
                 has_slow_disk: !disk.latency.is_zero(),
                 has_wrong_clock: skew_ms.abs() > MAX_SKEW_MS && self.scenario.has("tls"),
                 misses_rekeying,
+                has_old_key,
             }
         };
         let mut checks = lock(&self.checks);

@@ -1,15 +1,27 @@
-//! Compares the gossip keys of a server's LAN pool and WAN pool.
+//! Compares the gossip keys that the agents have saved.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_core::wire::Key;
 
 use super::World;
 
+const LAN_KEYRING: &str = "serf/local.keyring";
+
 impl World {
+    /// Whether an enrolled client encrypts with a key that no server has any more.
+    pub(super) fn has_old_key(&self, host: usize) -> bool {
+        if !self.scenario.has_enrollment() || host < self.scenario.servers {
+            return false;
+        }
+        let keys = |host| self.keyring(host, LAN_KEYRING).unwrap_or_default();
+        let is_known = |key| (0..self.scenario.servers).any(|server| keys(server).contains(key));
+        keys(host).first().is_some_and(|key| !is_known(key))
+    }
+
     /// Checks that the WAN pool of an enrolled server has exactly the twins of its LAN keys, in the
     /// same order. A key that was not made under enforcement is its own twin.
     pub(super) fn compare_keyrings(&self, server: usize) -> Result<(), String> {
-        let lan = self.keyring(server, "serf/local.keyring")?;
+        let lan = self.keyring(server, LAN_KEYRING)?;
         let wan = self.keyring(server, "wan/serf/local.keyring")?;
         let credential = self.data_file(server, "gossip-credential")?;
         let due = Vec::from_iter(lan.iter().map(|key| twin(key, &credential)));
