@@ -145,7 +145,7 @@ pub(crate) fn identify<'a>(
         |claimed: &Registration<'_>| claimed.proof_hash.is_none() || claimed.proof_hash == shown;
     let applicant = if let Some(reason) = revocation {
         Applicant::Revoked(reason)
-    } else if has_secrets_of(cx, &name.record, host) && !needs_repair {
+    } else if has_secrets_of(cx, &name.record, evidence) && !needs_repair {
         Applicant::Holder
     } else if name.state == HostState::Active && is_rival {
         Applicant::Squatter
@@ -166,10 +166,17 @@ pub(crate) fn identify<'a>(
 }
 
 /// Whether all secrets in a request belong to the tokens of `record`.
-fn has_secrets_of(cx: &PlanContext<'_>, record: &EnrolledHost, host: &HostRequest) -> bool {
+///
+/// For a server that enrolls itself, only the host token counts. It asks whenever its own copy of
+/// the ACLs lacks that token, as just after `join`, and then offers another management token than
+/// the one that `join` has saved.
+fn has_secrets_of(cx: &PlanContext<'_>, record: &EnrolledHost, evidence: &Evidence) -> bool {
+    let host = &evidence.host;
+    let enrolls_itself = is_founder(cx, host) || evidence.has_ca;
     let matches = |secret: &str, accessor: &str| cx.acls.accessor(secret) == Some(accessor);
     let manages = |secret: &String| record.management_tokens().any(|own| matches(secret, own));
-    matches(&host.token, &record.accessor) && host.management.iter().all(manages)
+    matches(&host.token, &record.accessor)
+        && (enrolls_itself || host.management.iter().all(manages))
 }
 
 fn is_founder(cx: &PlanContext<'_>, host: &HostRequest) -> bool {

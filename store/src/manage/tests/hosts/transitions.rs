@@ -160,6 +160,25 @@ fn only_the_founder_gets_a_record_without_an_invitation() {
 }
 
 #[test]
+fn a_server_that_enrolls_itself_again_keeps_its_management_token() {
+    let mut c = Cluster::new();
+    let root = c.first();
+    enroll(&mut c, "web", OWNER, true);
+    let mut request = invite(&mut c, "web", FRESH, true);
+    request.host.0 = HostRequest {
+        token: secret(OWNER),
+        management: Some(root.clone()),
+        invitation: None,
+        is_returning: true,
+        ..request.host.0
+    };
+    let index_before = c.index;
+    assert_eq!(c.run_as(&root, request), Ok(true));
+    assert_eq!(c.index, index_before);
+    assert!(c.acls.who(&secret(OWNER + 1), NOW).is_some());
+}
+
+#[test]
 fn only_its_owner_ends_a_live_host_whose_token_is_deleted() {
     for (node, renamed) in [("web", None), ("new", Some("web"))] {
         for (proved, is_old_deletion, ends) in [
