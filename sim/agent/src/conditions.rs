@@ -365,7 +365,8 @@ impl Conditions {
     }
 
     fn are_linked(&self, a: usize, b: usize) -> bool {
-        let (first, second) = (&self.hosts[a], &self.hosts[b]);
+        let first = &self.hosts[a];
+        let second = &self.hosts[b];
         let share_a_key = first.has_old_key == second.has_old_key;
         first.is_up() && second.is_up() && share_a_key && self.passes(a, b)
     }

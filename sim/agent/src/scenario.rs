@@ -153,6 +153,7 @@ steps! {
     Enroll "enroll" 1 Some(0..=299), "HOST N: it joins the adoption, with the Nth interruption";
     Abandon "abandon" 0 Some(0..=299), "N: `adopt -abort` on each server that has joined";
     LockOut "lock-out" 0 None, "`-finish`, without the clients that have not joined";
+    Reissue "reissue" 1 None, "HOST: `join -rotate` there, if it has joined the adoption";
     Raid "raid" 0 None, "the thief of a rekeying tries all its secrets at each server";
     Rewind "rewind" 0 None, "restore the latest snapshot of a rekeying, which may not have ended";
     Link "link" 1 Some(0..=400), "HOST N: its datacenter is invited, with the Nth interruption";
@@ -175,10 +176,7 @@ impl Kind {
 
     /// Whether the step needs the feature `adopt`.
     pub(crate) const fn is_adoption(self) -> bool {
-        matches!(
-            self,
-            Self::Adopt | Self::Enroll | Self::Abandon | Self::LockOut | Self::Raid | Self::Rewind
-        )
+        self as usize >= Self::Adopt as usize && self as usize <= Self::Rewind as usize
     }
 
     /// Whether the step needs the feature `datacenters`.

@@ -3,7 +3,8 @@
 //! `sim agent --profile adoption` cycles through an open cluster, one with a gossip key,
 //! `auto_encrypt` and ACLs, and one with its own CA in place of `auto_encrypt`. In a third of the
 //! seeds, commands are killed, and nothing else fails. The others have crashes, power failures,
-//! partitions, new leaders, and days that pass between the commands.
+//! partitions, new leaders, and days that pass between the commands. In these, hosts also replace
+//! their tokens, during the adoption or after it.
 //!
 //! `sim agent --profile rekeying` cycles through a late client that `rekey -finish` locks out, one
 //! for which the operator waits, and a run without faults. At the end, the operator restores a
@@ -20,10 +21,12 @@ pub const ADOPTION_GOALS: &[&str] = &[
     "enroll",
     "abandon",
     "lock-out",
+    "reissue",
     "adoption-command",
     "adoption-ends",
     "adoption-unnoticed",
     "adoption-keeps",
+    "adoption-tokens",
     "adoption-lock-out",
     "adoption-allows",
     "adoption-secret",
@@ -124,6 +127,21 @@ impl Plan {
         }
         self.add(10_000, Kind::LockOut, 0, 0);
     }
+
+    /// Sometimes adds `join -rotate` on a host, whose agent may be off meanwhile.
+    fn reissue(&mut self) {
+        if self.fault_percent == 0 || !self.random.percent(40) {
+            return;
+        }
+        let host = self.random.bits() as usize % self.scenario.primary();
+        if self.random.percent(50) {
+            self.add(20_000, Kind::Poweroff, host, 0);
+        }
+        self.add(20_000, Kind::Reissue, host, 0);
+        if self.random.percent(self.fault_percent) {
+            self.fault();
+        }
+    }
 }
 
 /// Consecutive seeds cycle through the kinds of clusters. One round in three has no faults.
@@ -143,6 +161,7 @@ pub(super) fn generate(seed: u64, is_dense: bool) -> Scenario {
     }
     let order = plan.shuffled(0..servers);
     plan.begin(&order);
+    plan.reissue();
     let mut order = plan.shuffled(servers..servers + clients);
     let late = order.pop_if(|_| fault_percent > 0 && plan.random.percent(50));
     order.into_iter().for_each(|client| plan.command(Kind::Enroll, client));
@@ -162,6 +181,7 @@ pub(super) fn generate(seed: u64, is_dense: bool) -> Scenario {
         }
         plan.command(Kind::Enroll, late);
     }
+    plan.reissue();
     plan.scenario
 }
 

@@ -16,6 +16,7 @@
 //! at 4s enroll n2 211    # `join`; the power fails at the 12th disk operation of the restart
 //! at 5s enroll n3 0      # no interruption
 //! at 6s lock-out         # `adopt -finish`, without n4 and n5
+//! at 7s reissue n2       # `join -rotate`
 //! ```
 //!
 //! # Invariants
@@ -32,6 +33,8 @@
 //! - `adoption-keeps`: Each host keeps its node ID, and the lock that it has taken before, unless
 //!   it was locked out or absent for days. If only commands are killed, that lock depends on the
 //!   health of the node.
+//! - `adoption-tokens`: The cluster accepts the tokens in each host's files, and none that `join
+//!   -rotate` has replaced there.
 //! - `adoption-lock-out`: The leader waits for all hosts until `adopt -finish`, which names each
 //!   missing one. One `join` brings it back.
 //! - `adoption-allows`: A cluster that has had no ACLs denies no request of the clients. After
@@ -81,7 +84,7 @@ pub(super) struct Adoption {
     /// The operator's CA, with the feature `own-ca`.
     authority: Option<CertifiedIssuer<'static, KeyPair>>,
     joined: BTreeSet<usize>,
-    /// The hosts that `adopt -finish` has named, until they join.
+    /// The hosts that `adopt -finish` has named, until they join, and one that runs `join -rotate`.
     locked_out: BTreeSet<usize>,
     /// All hosts that `adopt -finish` has ever named. Empty unless the operator has run it.
     named: BTreeSet<usize>,
@@ -94,6 +97,8 @@ pub(super) struct Adoption {
     restarting: BTreeMap<usize, usize>,
     /// The node ID of each host before the adoption, and the session that holds its lock.
     before: Vec<[String; 2]>,
+    /// The tokens that `join -rotate` has replaced.
+    replaced: Vec<String>,
     rekeying: Rekeying,
 }
 
@@ -303,13 +308,42 @@ impl World {
             return Some(invitation);
         }
         let uses = self.scenario.primary() - self.adoption.joined.len();
+        let invitation = self.invite_with(&format!("-uses={uses}"))?;
+        self.adoption.client_invitation = Some((invitation.clone(), self.skipped_ms));
+        Some(invitation)
+    }
+
+    /// Runs `invite` on a server, and returns the invitation.
+    fn invite_with(&mut self, flags: &str) -> Option<String> {
         let server = self.some_server();
         self.start(server);
-        let output = self.insist_on(server, &format!("invite -uses={uses}"), 0)?;
+        let output = self.insist_on(server, &format!("invite {flags}"), 0)?;
         let invitation = invitation_in(&output);
         self.demand("adoption-command", invitation.is_some(), || output)?;
-        self.adoption.client_invitation = Some((invitation.clone()?, self.skipped_ms));
         invitation
+    }
+
+    /// The secrets in the token files of a host.
+    fn tokens_of(&self, host: usize) -> Vec<String> {
+        [HOST_TOKEN, MANAGEMENT_TOKEN].iter().filter_map(|file| self.text_of(host, file)).collect()
+    }
+
+    /// The step `reissue`.
+    pub(super) fn reissue(&mut self, host: usize) -> Option<()> {
+        let applies = self.have_servers_joined() && self.adoption.joined.contains(&host);
+        if !applies || self.scenario.has("rekeying") {
+            return Some(());
+        }
+        self.await_clients_phase()?;
+        let invitation = self.invite_with(&format!("-server={}", host < self.scenario.servers))?;
+        let former = self.tokens_of(host);
+        // An agent that runs loses its token, and needs a restart for the new one.
+        self.adoption.locked_out.insert(host);
+        self.insist_on(host, &format!("join -rotate {invitation}"), 0)?;
+        self.adoption.locked_out.remove(&host);
+        self.adoption.replaced.extend(former);
+        self.start(host);
+        Some(())
     }
 
     /// The step `abandon`.

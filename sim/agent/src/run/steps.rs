@@ -129,6 +129,7 @@ impl World {
             Kind::Enroll => self.enroll(host, number)?,
             Kind::Abandon => self.abandon(number)?,
             Kind::LockOut => self.lock_out()?,
+            Kind::Reissue => self.reissue(host)?,
             Kind::Rewind => self.rewind()?,
             Kind::Raid => self.raid()?,
             Kind::Toggle => self.toggle(host),

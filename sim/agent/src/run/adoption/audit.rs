@@ -61,6 +61,7 @@ impl World {
         if self.scenario.has("rekeying") {
             return self.audit_rekeying();
         }
+        self.check_tokens()?;
         self.check_secrets()?;
         lock(&self.network).wiretap.as_mut()?.last_port = None;
         self.wait(POLICY_TIME)?;
@@ -87,6 +88,23 @@ impl World {
             self.demand("adoption-keeps", holds, || {
                 format!("the node ID and the lock of n{} are {now:?} after {before:?}", host + 1)
             })?;
+        }
+        Some(())
+    }
+
+    fn check_tokens(&mut self) -> Option<()> {
+        for host in 0..self.scenario.primary() {
+            let current = self.tokens_of(host).into_iter().map(|token| (token, "its", 200));
+            let replaced = self.adoption.replaced.iter().map(|t| (t.clone(), "a replaced", 403));
+            for (token, which, due) in Vec::from_iter(current.chain(replaced)) {
+                let client = self.users[host].client.clone();
+                let status = self.wait_for(async move {
+                    client.send("GET /v1/acl/token/self", &token, "".into()).await.map(|r| r.status)
+                })?;
+                self.demand("adoption-tokens", status == Ok(due), || {
+                    format!("n{} answers {status:?} to {which} token", host + 1)
+                })?;
+            }
         }
         Some(())
     }
