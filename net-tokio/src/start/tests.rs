@@ -366,8 +366,18 @@ async fn garbage_and_half_open_streams_do_no_harm() {
     until(&a, "n3", Status::Alive).await;
     until(&b, "n3", Status::Alive).await;
     assert_eq!(status(&a, "n2"), Some(Status::Alive));
-    let unchanged = |m: &&Member| a.handle().view().nodes().any(|n| n == *m);
-    assert_eq!(before.members().filter(unchanged).count(), 2);
+    // The flood can crowd out probes. A member is then suspected, and refutes that with a higher
+    // incarnation, which changes nothing in the catalog.
+    let after = a.handle().view();
+    for name in ["n1", "n2"] {
+        let [before, after] = [&before, &after].map(|view| {
+            let member = view.by_name(name).unwrap().clone();
+            let mut record = Arc::unwrap_or_clone(member.record);
+            record.version.incarnation = 0;
+            Member { record: Arc::new(record), suspect: false, is_degraded: false, ..member }
+        });
+        assert_eq!(before, after);
+    }
     for agent in [a, b, c] {
         agent.shutdown().await;
     }
