@@ -170,7 +170,8 @@ fn a_client_that_has_lost_its_settings_keeps_its_name_services_and_limit() {
         agent.kill();
         lose(&c1, lost);
         c1.fails(&format!("{join} -node=c2"), "enrolled as c1");
-        c1.fails(&s1.invite("-server"), "another role");
+        let advice = "another role than the invitation, and needs one from 'quorate invite'";
+        c1.fails(&s1.invite("-server"), advice);
         c1.fails(&other.invite(""), "'quorate join -reset'");
         assert!(c1.ok(&join).contains("The cluster knows this host as c1"));
         agent = c1.start();

@@ -496,7 +496,7 @@ fn former_token(site: &Site) -> Result<String> {
 /// or with `rotates`. Returns whether the agent needs a restart.
 async fn repair(site: &mut Site, invitation: &Invitation, rotates: bool) -> Result<bool> {
     if site.settings.server != invitation.is_server {
-        return Err(site.in_use("this host has another role than the invitation"));
+        return Err(site.other_role());
     }
     machine::check(site)?;
     if site.is_in_data_dir && site.settings.node_name.is_none() {

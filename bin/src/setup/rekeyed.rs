@@ -142,7 +142,7 @@ async fn enroll(site: &mut Site, invitation: &Invitation, contact: &Contact) -> 
                    'quorate invite'";
         return Err(SetupError::Invalid(why.into()));
     } else if is_server != invitation.is_server {
-        return Err(site.in_use("this host has another role than the invitation"));
+        return Err(site.other_role());
     }
     let Some(node) = site.settings.node_name.clone() else {
         let why = "add -node=NAME, with the name that the agent starts with";

@@ -354,6 +354,15 @@ impl Site {
         SetupError::InUse { what: what.into(), remove: self.own_files() }
     }
 
+    /// Why a server refuses the invitation for a client, or the other way round.
+    pub(super) fn other_role(&self) -> SetupError {
+        let flag = if self.settings.server { " -server" } else { "" };
+        self.in_use(&format!(
+            "this host has another role than the invitation, and needs one from 'quorate \
+             invite{flag}'"
+        ))
+    }
+
     /// Refuses a host that has the settings or the data of a cluster.
     pub(super) fn check_unused(&self, is_server: bool) -> Result {
         self.check_settings(is_server, &[])?;
