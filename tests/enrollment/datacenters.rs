@@ -22,6 +22,11 @@ pub(crate) fn two_datacenters(primary: &Host<'_>, secondary: &Host<'_>) -> [Agen
     let first = primary.set_up("init");
     let second = secondary.set_up(&primary.invite("-datacenter=dc2"));
     are_linked(primary, secondary);
+    // The service CA follows a moment later. A snapshot without it cannot be linked again.
+    let path = format!("/v1/quorate/datacenters?token={}", secret(secondary, "management"));
+    eventually("dc2 has the service CA of dc1", SOON, || {
+        second.get(&path).json()["TrustDomain"].is_string()
+    });
     [first, second]
 }
 
