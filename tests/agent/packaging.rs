@@ -85,6 +85,28 @@ fn names_decides_again_if_resolv_conf_changes_in_mid_run() {
 
 #[test]
 #[ignore = "needs awk"]
+fn names_repeats_a_lookup_that_is_too_slow_but_not_one_that_fails() {
+    let Some(lab) = lab!() else { return };
+    // `unshare` runs the lookup with the agent alone, and `timeout` the one with the changed file.
+    for program in ["unshare", "timeout"] {
+        for (times, code, want) in
+            [(2, 124, "127.0.0.86 10.0.0.1"), (3, 124, "10.0.0.1"), (1, 2, "10.0.0.1")]
+        {
+            install_names(&lab, "nameserver 10.0.0.1\n");
+            lab.write("lookups", "");
+            let script = format!(
+                "#!/bin/sh\ncase $* in *addr.consul) echo >>lookups ;; *) exit 0 ;; esac\n\
+                 [ $(wc -l <lookups) -gt {times} ] || exit {code}\n"
+            );
+            install(&lab, program, &script);
+            let said = sh(&lab, "names start || true");
+            assert_eq!(servers(&lab), want, "{program} exits {times} times with {code}: {said}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "needs awk"]
 fn names_pauses_only_from_the_second_missed_change_in_a_row() {
     let Some(lab) = lab!() else { return };
     install_names(&lab, "nameserver 10.0.0.1\n");
