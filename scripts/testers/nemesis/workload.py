@@ -398,9 +398,9 @@ class Workload:
 
     def web(self, host: Target, rng: random.Random) -> None:
         """The application behind `web`. It is up most of the time."""
-        is_up = True
+        is_up, start = True, now()
         while not self.is_over.is_set():
-            start, node = now(), host.node
+            node = host.node
             end = start + (rng.uniform(40, 120) if is_up else rng.uniform(8, 25))
             with contextlib.ExitStack() as stack:
                 if is_up:
@@ -408,7 +408,11 @@ class Workload:
                 self._add("dns", "app", host, start, True, up=is_up, address=host.address)
                 while now() < end and node == host.node and not self.is_over.wait(0.2):
                     pass
+                # The next state begins before the port closes, because a check can fail at once.
+                start = now()
             is_up = not is_up or node != host.node
+        # A DNS query that is still under way can see this last stop.
+        self._add("dns", "app", host, start, True, up=False, address=host.address)
 
     def dns(self, host: Target, rng: random.Random) -> None:
         for _ in self._every(rng, 0.5):
