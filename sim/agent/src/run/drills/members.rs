@@ -58,10 +58,22 @@ pub(super) fn stop_briefly(w: &mut World, host: usize) -> Checked {
     w.deregister(other, "news")
 }
 
+/// Kills the agents of `hosts`, so that the only survivor learns of each exit. An agent has three
+/// observers, so only the last three can end at once.
+fn kill_observed(w: &mut World, hosts: &[usize]) -> Checked {
+    let (first, last) = hosts.split_at(hosts.len() - 3);
+    for host in first {
+        w.kill(*host);
+        w.pass(5000)?;
+    }
+    last.iter().for_each(|host| w.kill(*host));
+    Ok(())
+}
+
 /// Checks DNS on an agent that reaches no other member. It returns only its own instance of `web`
 /// while that is healthy. Otherwise it assumes that it is cut off, and returns the instances of
 /// hosts that do not answer at all, until it reaches one of them again. It never returns those of
-/// killed agents, whose hosts still refuse connections.
+/// killed agents whose exit it knows of.
 pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     let others: Vec<_> = (0..w.scenario.primary()).filter(|other| *other != host).collect();
     if others.len() < 3 {
@@ -69,7 +81,11 @@ pub(super) fn cut_off(w: &mut World, host: usize) -> Checked {
     }
     w.pass(5000)?;
     let is_silent = w.random.percent(70);
-    others.iter().for_each(|other| if is_silent { w.power_off(*other) } else { w.kill(*other) });
+    if is_silent {
+        others.iter().for_each(|other| w.power_off(*other));
+    } else {
+        kill_observed(w, &others)?;
+    }
     w.pass(40_000)?;
     others.iter().try_for_each(|other| lists_web(w, host, *other, false))?;
     w.toggle(host);
