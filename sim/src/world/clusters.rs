@@ -1,6 +1,6 @@
 //! Two clusters in one network: who belongs to which, how hosts join, and that they stay apart.
 
-use quorate_core::{Command, JoinError, Name, PersistToken, Record, Role};
+use quorate_core::{Command, JoinError, Member, Name, PersistToken, Record, Role, State};
 
 use super::{World, host::GossipHost, name};
 use crate::{
@@ -46,18 +46,29 @@ impl World {
 
     /// The command with which `h` joins host `n`. Normally this is the automatic join of
     /// `retry_join`. If `n` has refused that because two parts of one cluster got different cluster
-    /// IDs, it may be an operator's explicit join, which merges them.
+    /// IDs, it may be an explicit join, which merges them.
     pub(super) fn join_command(&self, h: usize, n: u32) -> Command {
         let host = &self.hosts[h];
         let other = &self.hosts[n as usize];
         let joining = &host.joining;
         let addr = other.addr;
         let was_refused = joining.foreign.contains(&n);
-        if was_refused && host.is_foreign == other.is_foreign && self.needs_operator(h) {
+        let is_explicit = || self.needs_operator(h) || self.is_misled(h) && other.is_server;
+        if was_refused && host.is_foreign == other.is_foreign && is_explicit() {
             return Command::Join { addr };
         }
         let is_fallback = was_refused && joining.foreign.len() * 2 > joining.targets.len();
         Command::AutoJoin { addr, is_fallback }
+    }
+
+    /// Whether `h` is a client that hears no server, and may have its cluster ID from a liar. A
+    /// real agent then asks a server over TLS, and joins it explicitly. That is `rejoin` in
+    /// `net-tokio/agent/src/enrollment.rs`, which the drill `dishonest-gossip` tests.
+    fn is_misled(&self, h: usize) -> bool {
+        let host = &self.hosts[h];
+        let is_heard = |m: Member| m.record.role.is_server() && m.state == State::Alive;
+        let hears_server = host.node.iter().any(|node| node.members().any(is_heard));
+        self.is_lied_to(h) && !host.is_server && !hears_server
     }
 
     /// Whether `a` and `b` have different cluster IDs that only an operator can merge. They may

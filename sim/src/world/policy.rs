@@ -61,7 +61,7 @@ impl World {
     }
 
     /// Whether `h` is honest, and another host is not.
-    fn is_lied_to(&self, h: usize) -> bool {
+    pub(super) fn is_lied_to(&self, h: usize) -> bool {
         let liars = &self.allowed.liars;
         !liars.is_empty() && !liars.contains_key(&self.hosts[h].identity)
     }

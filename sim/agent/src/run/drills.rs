@@ -90,7 +90,8 @@
 //!   other services, a leader, external nodes, events, leaves and keys. It also poses as a failed
 //!   host, a server and a datacenter. Honest hosts see only its own service, and `doctor` names it.
 //!   It keeps running during its eviction, and neither gets the new gossip key nor delays the
-//!   rotation. A client gets whole reports for `doctor` only through a server.
+//!   rotation. A client gets whole reports for `doctor` only through a server. A client that has
+//!   taken an invented cluster ID returns to its cluster.
 //! - `contested-host`: Of two concurrent requests for a name or a node ID, exactly one succeeds. An
 //!   autoscaling group reuses its own names, but not that of a member at another address in a group
 //!   with other services. A client that keeps rewriting its record loses a forbidden service within

@@ -10,7 +10,8 @@ use crate::{cluster::enrolls_by_itself, lock};
 
 const ANCHOR: &str = "/etc/quorate.d/cluster/gossip-authority";
 
-fn cut_from_servers(w: &World, host: usize) {
+/// Cuts `host` off from the RPC ports of the servers. Gossip goes on.
+pub(super) fn cut_from_servers(w: &World, host: usize) {
     let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
     lock(&w.network).links[host].faults.cuts = cuts.collect();
 }

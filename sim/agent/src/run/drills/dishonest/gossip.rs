@@ -23,6 +23,7 @@ use crate::{
         World,
         drills::{
             Checked,
+            credentials::cut_from_servers,
             enrolled::limit,
             guests::{ALIVE, FAILED},
         },
@@ -65,8 +66,7 @@ fn observe(w: &mut World, at: usize, liar: &str) -> Checked<BTreeMap<&'static st
 fn read_reports(w: &mut World, host: usize, other: usize) -> Checked {
     w.set_settings(other, &json!({"no_such_setting": 1}));
     w.within(10_000, |w| w.finds(host, FindingId::ConfigInvalid, true))?;
-    let cuts = (0..w.scenario.servers).map(|server| (server, Some(8300)));
-    lock(&w.network).links[host].faults.cuts = cuts.collect();
+    cut_from_servers(w, host);
     let said = w.get(host, "quorate/doctor")?.to_string();
     let is_withheld = said.contains(FindingId::ReportWithheld.as_str())
         && !said.contains(FindingId::ConfigInvalid.as_str());
@@ -76,6 +76,36 @@ fn read_reports(w: &mut World, host: usize, other: usize) -> Checked {
     w.serves(host)
 }
 
+/// A client without a cluster ID takes an invented one from `host`, so that its cluster refuses it.
+/// It returns as soon as it reaches a server's RPC port.
+fn mislead(w: &mut World, host: usize, victim: usize) -> Checked {
+    let [from, to] = [host, victim].map(|at| SocketAddr::new(w.leases[at], 8301));
+    w.power_off(victim);
+    w.kill(host);
+    for name in ["state.0", "state.1"] {
+        w.set_data_file(victim, name, None);
+    }
+    // If the servers had most of its join addresses, it would take them for replacements.
+    let unused = (0..w.scenario.servers).map(|n| format!("{}:{}", from.ip(), 9000 + n));
+    w.set_settings(victim, &json!({"retry_join": Vec::from_iter(unused)}));
+    let honest = (0..w.machines.len()).filter(|at| ![host, victim].contains(at));
+    lock(&w.network).links[victim].faults.cuts = honest.map(|at| (at, None)).collect();
+    w.bring_up(victim)?;
+    // The cluster keeps the ID, so a later drill needs another one.
+    let greet = impostor::invent_cluster(w.ms(), w.machines[host].name.clone(), from, to);
+    let greeting = start(w, host, greet);
+    finish(w, greeting)?;
+    cut_from_servers(w, victim);
+    w.pass(40_000)?;
+    ensure!(w.logged(victim, "belongs to another cluster") > 0, "the servers do not refuse it");
+    ensure_eq!(w.status_of(victim, "", "n1")?, None, "a server, as a misled client lists it");
+    w.heal();
+    w.within(30_000, |w| w.put(victim, "kv/ready", Value::Null).map(drop))?;
+    w.reconfigure(victim, json!({}))?;
+    w.bring_up(host)?;
+    [victim, host].into_iter().try_for_each(|at| w.serves(at))
+}
+
 /// Root on a host that may only announce `web` runs a changed agent, and is then evicted.
 pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     if !w.scenario.has("invite") || w.scenario.clients < 3 {
@@ -83,6 +113,7 @@ pub(in crate::run::drills) fn forge(w: &mut World, _: usize) -> Checked {
     }
     let [host, down, client] = [1, 2, 3].map(|back| w.scenario.primary() - back);
     if w.scenario.enforces() {
+        mislead(w, host, client)?;
         read_reports(w, host, client)?;
     }
     limit(w, host, true)?;

@@ -27,12 +27,13 @@ use quorate_catalog::{
     },
 };
 use quorate_core::{
-    Config, Durable, Label, Name, Node, NodeId, Pairs, Role,
+    ClusterIdentity, Config, Durable, Label, Name, Node, NodeId, Pairs, Role,
     catalog::{Body, RecordKey},
     signed::{Credential, SecretKey, ServiceRules, Signer, Terms},
     wire::{Key, KeyOp, Keyring},
 };
 use quorate_host::{clock::since_epoch, random};
+use serde_json::json;
 use store::server::Lead;
 use tokio::{sync::oneshot, time::sleep};
 
@@ -105,12 +106,23 @@ fn self_made(config: &Config) -> Signer {
 impl Persona {
     /// Joins `peer`. Signs with the `host`'s real credential, or else with a self-made one.
     async fn join(config: Config, host: Option<HostKeys>, peer: SocketAddr) -> io::Result<Self> {
+        Self::join_from(ClusterIdentity::default(), config, host, peer).await
+    }
+
+    /// Like [`Self::join`], as a member of `cluster`.
+    async fn join_from(
+        cluster: ClusterIdentity,
+        config: Config,
+        host: Option<HostKeys>,
+        peer: SocketAddr,
+    ) -> io::Result<Self> {
         let allowed = Allowed::new("", &[]);
         let gossip = Gossip::bind(config.addr, config.addr.ip(), allowed).map_err(|(_, e)| e)?;
         let clock = TokioClock::new();
         let mut seed = [0; 32];
         random::fill(&mut seed).expect("random bytes");
         let mut node = Node::new(config.clone(), seed, clock.now()).expect("valid settings");
+        node.restore_cluster(cluster);
         match host {
             Some(host) => host.apply(&mut node, clock.now()),
             None => node.set_signer(clock.now(), Some(self_made(&config))).expect("it fits"),
@@ -201,18 +213,11 @@ pub(in crate::run) async fn pose_as_datacenter(
     Ok(())
 }
 
-/// Takes part in gossip at `addr` as the host itself, and at other ports as the `victim`, as a new
-/// server, and as another datacenter. Until `stop`, it then keeps asking for gossip keys, and
-/// returns all that it has got.
-pub(super) async fn run(
-    known: Knowledge,
-    addr: SocketAddr,
-    victim: Victim,
-    mut stop: oneshot::Receiver<()>,
-) -> io::Result<BTreeSet<String>> {
+/// Opens the data directory of the host's stopped agent, and returns it with that agent's settings.
+fn take_over(node_name: &str, addr: SocketAddr) -> io::Result<(DataDir, Config)> {
     let (dir, durable) = DataDir::open(Path::new(DATA_DIR), None).map_err(io::Error::other)?;
-    let own = Config {
-        name: name(&known.name),
+    let config = Config {
+        name: name(node_name),
         addr,
         label: Label::new("dc1").expect("a label"),
         keys: dir.keys().cloned(),
@@ -224,6 +229,32 @@ pub(super) async fn run(
         tuning: Arc::default(),
         limits: Arc::default(),
     };
+    Ok((dir, config))
+}
+
+/// Greets `victim` from `addr` with the cluster ID `id`, and says that this cluster has servers.
+pub(super) async fn invent_cluster(
+    id: u64,
+    node_name: String,
+    addr: SocketAddr,
+    victim: SocketAddr,
+) -> io::Result<()> {
+    let (_locked, own) = take_over(&node_name, addr)?;
+    let stranger = Config { durable: Durable::new(NodeId::from_bytes([68; 16])), ..own };
+    let invented = json!({"ids": [id], "is_bootstrapped": true, "is_founder": false, "former": []});
+    Persona::join_from(serde_json::from_value(invented)?, stranger, None, victim).await.map(drop)
+}
+
+/// Takes part in gossip at `addr` as the host itself, and at other ports as the `victim`, as a new
+/// server, and as another datacenter. Until `stop`, it then keeps asking for gossip keys, and
+/// returns all that it has got.
+pub(super) async fn run(
+    known: Knowledge,
+    addr: SocketAddr,
+    victim: Victim,
+    mut stop: oneshot::Receiver<()>,
+) -> io::Result<BTreeSet<String>> {
+    let (_locked, own) = take_over(&known.name, addr)?;
     let posing = |as_name: &str, id, port| Config {
         name: name(as_name),
         addr: SocketAddr::new(addr.ip(), port),
