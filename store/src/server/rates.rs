@@ -3,7 +3,16 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Call, Request, backlog::Origin};
-use crate::{manage::ops::Subject, state::Query};
+use crate::{
+    manage::{
+        Manage,
+        ops::{
+            CompareAcls, CompareLinkedAcls, CompareMesh, CompareUsedAcls, CopyRevocations,
+            FollowAcls, FollowMesh, Subject,
+        },
+    },
+    state::Query,
+};
 
 /// A burst may use the rate of this time at once, as in Consul.
 const BURST_TIME: Duration = Duration::from_secs(10);
@@ -75,10 +84,24 @@ fn is_exempt(call: &Call) -> bool {
         Request::Query { query, .. } => {
             matches!(query, Query::Access(_) | Query::Servers | Query::Session(_))
         }
-        Request::Manage(request) => request.is_about(Subject::Servers),
+        Request::Manage(request) => request.is_about(Subject::Servers) || is_replication(request),
         Request::Write(_) => false,
         _ => true,
     }
+}
+
+/// Whether a request copies ACLs, intentions, CAs or revocations from one datacenter to another.
+fn is_replication(request: &Manage) -> bool {
+    let routes = [
+        CompareAcls::ROUTE,
+        CompareUsedAcls::ROUTE,
+        CompareLinkedAcls::ROUTE,
+        CompareMesh::ROUTE,
+        FollowAcls::ROUTE,
+        FollowMesh::ROUTE,
+        CopyRevocations::ROUTE,
+    ];
+    routes.iter().any(|route| route.is_for(request))
 }
 
 /// A leaky bucket that one caller cannot keep to itself.
@@ -131,7 +154,10 @@ impl Bucket {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::{SessionId, tests::set};
+    use crate::{
+        manage::ops::{EnsureCa, Operation as _},
+        state::{SessionId, tests::set},
+    };
 
     fn enforcing(rate: f64) -> Rates {
         let rate = Some(rate);
@@ -167,6 +193,8 @@ mod tests {
             (read(Query::Servers), false),
             (Request::Renew(SessionId::from_random([1; 16])), false),
             (Request::LogEnd, false),
+            (Request::Manage(EnsureCa {}.encode([0; 32]).into()), true),
+            (Request::Manage(FollowMesh { news: None }.encode([0; 32]).into()), false),
         ] {
             let call = Call::from(request);
             assert_eq!(enforcing(0.0).exceeds(time, &call, call.origin()), exceeds, "{call:?}");
